@@ -8,10 +8,10 @@
 //! This is an inner crate of csnap. Programs should use the crate `csnap` instead. Released items here keep working, except that a wire
 //! message or a journal record may gain a variant.
 
-pub mod config;
 pub mod core;
 pub mod etcd;
 #[cfg(feature = "shell")]
 pub mod shell;
 
 pub use config::{Io, NodeConfig, OnFull, SnapshotReads};
+pub use csnap_control::node as config;

@@ -7,8 +7,8 @@ use csnap_proto::message::operate::OperatorRequest;
 
 use crate::error::Result;
 use crate::event::{Event, Events};
-use crate::internal::{agents, installed, lockds, stores};
 use crate::session::Session;
+use csnap_admin::{agents, installed, lockds, stores};
 
 /// A csnap cluster, reached through this host's agent. A handle is for one [pool](Self::pool).
 ///
@@ -35,7 +35,7 @@ impl Cluster {
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         let dir = dir.into();
         lockds::trust_owners(&dir);
-        crate::internal::installed::use_relays_under(&dir);
+        csnap_admin::installed::use_relays_under(&dir);
         stores::use_certificate_under(&dir, |why| tracing::warn!("{why}"));
         Self { dir, events: Events::default(), keeps_repositories_to_host: false }
     }

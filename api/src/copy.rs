@@ -10,7 +10,6 @@ use csnap_client::{ClientConfig, Volume};
 use csnap_proto::Target;
 use csnap_proto::blob::is_zero;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use tokio::sync::oneshot;
 
 use crate::event::Events;
 
@@ -50,14 +49,7 @@ pub(crate) async fn release<T>(volume: &Volume, result: anyhow::Result<T>) -> an
     result
 }
 
-/// Starts work that may block on a pipe for ever. A blocking task of the runtime would keep the runtime from shutting down.
-pub(crate) fn on_thread<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> oneshot::Receiver<T> {
-    let (done, result) = oneshot::channel();
-    std::thread::spawn(move || drop(done.send(work())));
-    result
-}
+pub(crate) use csnap_admin::process::on_thread;
 
 /// Calls `work` with the offset and length of each piece, in any order, and reports the progress.
 pub(crate) async fn for_each_piece<F: Future<Output = anyhow::Result<()>>>(

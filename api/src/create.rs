@@ -10,11 +10,11 @@ use crate::cluster::Cluster;
 use crate::error::{Result, fail};
 use crate::event::Events;
 use crate::image::Format;
-use crate::internal::pool;
 use crate::label::{self, Labels};
 use crate::sector;
 use crate::session::{Session, expect_snapshot};
 use crate::volume::{Layout, Volume};
+use csnap_admin::pool;
 
 /// The settings of a new volume.
 ///
@@ -137,7 +137,7 @@ pub(crate) async fn create(
     }
     let creation = Creation::Volume { name: name.clone(), size_bytes, chunk, source };
     let own = sector::label_for(options.sector_bytes, size_bytes)?;
-    let request = label::request_with(session, creation, &options.labels, own).await?;
+    let request = label::request_with(creation, &options.labels, own)?;
     session.request_volume(request).await
 }
 
@@ -156,7 +156,7 @@ async fn clone(
     // The server ignores this chunk size, and takes the snapshot's.
     let creation = Creation::Volume { name: name.clone(), size_bytes, chunk: ChunkSize::THIN, source };
     let own = sector::label_for(options.sector_bytes.or(sector::of(session, snapshot).await?), size_bytes)?;
-    let request = label::request_with(session, creation, &options.labels, own).await?;
+    let request = label::request_with(creation, &options.labels, own)?;
     let clone = session.request_volume(request).await?;
     if was_in_place && session.volume(parent).await.is_ok_and(|now| now.head != Head::Pool) {
         session.events.notice(&format!(

@@ -13,11 +13,11 @@ use csnap_proto::{Feature, Name, Target};
 use crate::cluster::Cluster;
 use crate::consent::{Consent, Loss};
 use crate::error::{Code, Error, Result, code_of, fail, unless_missing};
-use crate::internal::agents;
 use crate::selector::SnapshotRange;
 use crate::session::{Session, live, unexpected};
 use crate::trash::TrashEntry;
 use crate::{label, sector};
+use csnap_admin::agents;
 
 /// The settings of a delete.
 #[derive(Clone, Debug, Default)]
@@ -101,7 +101,6 @@ impl Cluster {
     /// Deletes a volume that is detached and has no snapshots. It goes to the [trash](Self::trash) if that is on, unless it has an
     /// adopted origin, which is left untouched. The trash of a pool that is low on space keeps nothing, which is a [`Loss`].
     pub async fn delete_volume(&self, name: &Name, options: &DeleteOptions) -> Result<Deleted> {
-        self.check_unreserved(name).await?;
         let mut session = self.session().await?;
         if options.consent == Consent::Given {
             session.set_consent(Consent::Given).await?;
@@ -216,10 +215,7 @@ async fn delete_volume(
     options: &DeleteOptions,
 ) -> anyhow::Result<Deleted> {
     let mut deleted = Deleted::default();
-    if options.recursive
-        || options.consent == Consent::DryRun
-        || !options.now && session.has_extended_policies().await?
-    {
+    if options.recursive || options.consent == Consent::DryRun || !options.now {
         let Some(entry) = unless_missing(move_to_trash(session, name, options).await, options.if_exists)?
         else {
             return options.check_bypass(name, false).map(|()| deleted);

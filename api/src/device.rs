@@ -1,28 +1,13 @@
 //! Kernel devices that this node's device service keeps connected.
 
-use std::path::{Path, PathBuf};
-
 use csnap_proto::Target;
-use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
 use crate::error::Result;
-use crate::internal::devices::{self, Request};
 use crate::node::Sharing;
+use csnap_admin::devices::{self, Request};
 
-/// A volume or snapshot as a block device of this node.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Device {
-    /// `/dev/nbdN`.
-    pub path: PathBuf,
-    /// By the name that it was attached under.
-    pub target: Target,
-    /// The size that the kernel knows.
-    pub size_bytes: u64,
-    /// Why its requests wait or fail, if the device is not connected to the exporter.
-    pub trouble: Option<String>,
-}
+pub use csnap_admin::devices::Device;
 
 /// These methods need root, and the service `csnap-devices`, which every installed node runs. A device outlives this process.
 impl Cluster {
@@ -46,13 +31,5 @@ impl Cluster {
     /// The devices that the service keeps. Answers also while the cluster is down.
     pub async fn devices(&self) -> Result<Vec<Device>> {
         Ok(devices::ask(self.dir(), &Request::List).await?)
-    }
-}
-
-impl Device {
-    #[doc(hidden)]
-    #[must_use]
-    pub fn new(path: &Path, target: Target, size_bytes: u64, trouble: Option<String>) -> Self {
-        Self { path: path.to_owned(), target, size_bytes, trouble }
     }
 }

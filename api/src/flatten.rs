@@ -15,10 +15,10 @@ use crate::copy::{attach, for_each_piece, release, total, without};
 use crate::diff;
 use crate::error::{Result, fail};
 use crate::event::Events;
-use crate::internal::text;
 use crate::session::{Session, live};
 use crate::sparse;
 use crate::verify::snapshots_without_checksums;
+use csnap_admin::text;
 
 impl Cluster {
     /// Copies the data that a clone shares with its parent, which it then no longer needs. The clone can stay attached, and keeps its

@@ -1,13 +1,13 @@
 //! Syncs a node's mounted devices and runs its freeze hook when the server asks for it.
 //!
-//! Not part of the API: this is visible only because the `csnap` binary runs it beside the agent.
+//! This module is unstable. It is public only because the `csnap` binary runs it beside the agent.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use csnap_exporter::opened_names;
+use csnap_control::exporter::opened_names;
 use csnap_proto::message::operate::OperatorReply;
 use csnap_proto::message::policy::{
     FREEZE_SECONDS_MAX, FROZEN_SECONDS_MAX, PolicyReply, PolicyRequest, TEXT_BYTES_MAX,
@@ -18,8 +18,8 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 
 use crate::event::Events;
-use crate::internal::{agents, devices};
 use crate::session::{Session, unexpected};
+use csnap_admin::{agents, devices};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -131,7 +131,7 @@ async fn as_opened(session: &mut Session, agent_sock: &Path, volumes: &[Name]) -
     let opened = opened
         .ok()
         .and_then(Result::ok)
-        .context("the exporter hangs, or is of an older release; see csnap node restart-exporter")?;
+        .context("the exporter does not answer; see csnap node restart-exporter")?;
     let mut names = Vec::new();
     for name in volumes {
         let id = session.volume(name).await?.id;

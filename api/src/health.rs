@@ -19,15 +19,15 @@ use csnap_proto::message::label::{DRAFT, DRAFT_OF, RESTORED};
 use self::exporters::{exporter, guests};
 use crate::cluster::Cluster;
 use crate::error::{Code, code_of, one_line};
-use crate::internal::exporters::{FAILURE_SECONDS, is_fenced};
-use crate::internal::installed::command_for;
-use crate::internal::{Cure, text};
 use crate::observation::{Observation, Site};
 use crate::relocate::is_in_transit;
 use crate::repo::{self, LastBackup, LastVerification};
 use crate::schedule::Schedule;
 use crate::status::{Agent, NodeState};
 use crate::volume::Volume;
+use csnap_admin::exporters::{FAILURE_SECONDS, is_fenced};
+use csnap_admin::installed::command_for;
+use csnap_admin::{Cure, text};
 
 /// A cluster without a server gets this long to finish a failover before it counts as down.
 const FAILOVER_WITHIN: Duration = Duration::from_secs(3);

@@ -7,8 +7,7 @@ use csnap_proto::message::policy::{self, PolicyReply, PolicyRequest};
 
 use crate::cluster::Cluster;
 use crate::error::Result;
-use crate::internal::pool;
-use crate::internal::text::system_time;
+use csnap_admin::text::system_time;
 
 /// One change to the pool.
 #[derive(Clone, Debug)]
@@ -57,9 +56,6 @@ impl Cluster {
             |reply| if let PolicyReply::History(rows) = reply { Some(rows) } else { None },
         );
         let events = events.await;
-        if events.as_ref().is_ok_and(Vec::is_empty) && pool::require_policies(&session.agent).await.is_err() {
-            self.events.notice("this pool keeps no history yet; run csnap pool upgrade");
-        }
         Ok(session.finish(events).await?.into_iter().map(entry).collect())
     }
 }

@@ -7,8 +7,8 @@ use csnap_proto::{Name, Target};
 
 use crate::cluster::Cluster;
 use crate::error::Result;
-use crate::internal::text;
 use crate::session::{Session, expect_snapshot};
+use csnap_admin::text;
 
 /// The owner of a hold for which none was named.
 pub const DEFAULT_OWNER: &str = "default";
@@ -86,14 +86,12 @@ async fn set(session: &mut Session, targets: &[Target], owner: &Name, is_held: b
 pub(crate) async fn list(session: &mut Session) -> anyhow::Result<Holds> {
     let marked = session.marked().await?.into_iter().filter(|marked| marked.marks.is_held);
     let mut holds: Holds = marked.map(|marked| (marked.target, vec![default_owner()])).collect();
-    if session.has_extended_policies().await? {
-        let owned = session.list::<Held>(
-            |last| PolicyRequest::HoldList { after: last.map(|last| last.id) },
-            |reply| if let PolicyReply::Holds(rows) = reply { Some(rows) } else { None },
-        );
-        for Held { target, owners, .. } in owned.await? {
-            holds.entry(target).or_default().extend(owners);
-        }
+    let owned = session.list::<Held>(
+        |last| PolicyRequest::HoldList { after: last.map(|last| last.id) },
+        |reply| if let PolicyReply::Holds(rows) = reply { Some(rows) } else { None },
+    );
+    for Held { target, owners, .. } in owned.await? {
+        holds.entry(target).or_default().extend(owners);
     }
     Ok(holds)
 }

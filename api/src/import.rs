@@ -23,11 +23,11 @@ use crate::create::{VolumeOptions, create, warn_if_unaligned};
 use crate::error::{Result, fail};
 use crate::event::Progress;
 use crate::image::{self, Batch, Content, Format, Raw};
-use crate::internal::pool;
 use crate::resize::resize_detached;
 use crate::session::{Session, expect_snapshot, live};
 use crate::volume::{Layout, Volume};
 use crate::{label, sector, sparse};
+use csnap_admin::pool;
 
 /// The parts of an image may be as small as a block.
 const WRITES_AT_ONCE: usize = 32;

@@ -13,7 +13,7 @@ use csnap_proto::InstanceId;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use crate::internal::random::draw;
+use csnap_admin::random::draw;
 
 /// By then the server has ended an absent operator's session itself.
 const END_WITHIN: Duration = Duration::from_secs(600);

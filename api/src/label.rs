@@ -54,32 +54,23 @@ fn check(labels: &Labels, objects: usize) -> anyhow::Result<()> {
 }
 
 /// The request that creates a volume or snapshots with these labels.
-pub(crate) async fn request_for(
-    session: &mut Session,
-    creation: Creation,
-    labels: &Labels,
-) -> anyhow::Result<OperatorRequest> {
-    request_with(session, creation, labels, Labels::new()).await
+pub(crate) fn request_for(creation: Creation, labels: &Labels) -> anyhow::Result<OperatorRequest> {
+    request_with(creation, labels, Labels::new())
 }
 
 /// As [`request_for`], with some of csnap's `own` labels beside the user's.
-pub(crate) async fn request_with(
-    session: &mut Session,
+pub(crate) fn request_with(
     creation: Creation,
     labels: &Labels,
     own: Labels,
 ) -> anyhow::Result<OperatorRequest> {
     check(labels, creation.objects())?;
     let labels = Labels::from_iter(labels.clone().into_iter().chain(own));
-    let request = if labels.is_empty() {
+    Ok(if labels.is_empty() {
         creation.into_plain()
     } else {
         OperatorRequest::Policy(PolicyRequest::CreateLabelled(creation, labels))
-    };
-    if matches!(request, OperatorRequest::Policy(_)) {
-        session.require_extended_policies().await?;
-    }
-    Ok(request)
+    })
 }
 
 pub(crate) async fn ask(session: &mut Session, request: PolicyRequest) -> anyhow::Result<Labels> {
@@ -101,9 +92,6 @@ pub(crate) async fn set(
 }
 
 pub(crate) async fn of(session: &mut Session, of: ObjectId) -> anyhow::Result<Labels> {
-    if !session.has_extended_policies().await? {
-        return Ok(Labels::new());
-    }
     ask(session, PolicyRequest::Label { of, changes: Vec::new(), only_if: None }).await
 }
 
@@ -112,9 +100,6 @@ pub(crate) async fn list(
     session: &mut Session,
     of_snapshots: bool,
 ) -> anyhow::Result<BTreeMap<ObjectId, Labels>> {
-    if !session.has_extended_policies().await? {
-        return Ok(BTreeMap::new());
-    }
     let rows = session.list::<(ObjectId, Labels)>(
         |last| PolicyRequest::LabelList { of_snapshots, after: last.map(|(id, _)| *id) },
         |reply| if let PolicyReply::Labels(rows) = reply { Some(rows) } else { None },

@@ -39,7 +39,6 @@
 mod backup;
 mod base;
 mod cluster;
-mod consent;
 mod copy;
 mod create;
 mod delete;
@@ -47,10 +46,8 @@ mod device;
 mod diff;
 mod disk;
 mod draft;
-mod error;
 mod event;
 mod flatten;
-#[doc(hidden)]
 pub mod freeze;
 mod hash_tree;
 mod health;
@@ -59,12 +56,9 @@ mod hold;
 mod image;
 mod import;
 mod instance;
-#[doc(hidden)]
-pub mod internal;
 mod label;
 mod merging;
 mod node;
-#[doc(hidden)]
 pub mod observation;
 mod origin;
 mod owner;
@@ -90,6 +84,7 @@ mod verify;
 mod volume;
 
 pub use bytes::Bytes;
+use csnap_admin::{consent, error};
 pub use csnap_backup::core::{Pruned, RepositoryPolicy, Retention};
 pub use csnap_backup::shell::{Credentials, S3Options};
 pub use csnap_proto::{Name, NameError, Target};
@@ -99,13 +94,11 @@ pub use tokio;
 
 pub use self::backup::{Backup, BackupOptions};
 pub use self::cluster::Cluster;
-pub use self::consent::{Consent, Loss};
 pub use self::create::VolumeOptions;
 pub use self::delete::{DeleteOptions, Deleted};
 pub use self::device::Device;
 pub use self::diff::Changes;
 pub use self::disk::Disk;
-pub use self::error::{Code, Error, Reason, Result};
 pub use self::event::Event;
 pub use self::health::{Health, Problem, Severity};
 pub use self::history::{Actor, HistoryEntry};
@@ -116,7 +109,6 @@ pub use self::label::Labels;
 pub use self::node::{PoolUpgrade, Priority, Sharing};
 pub use self::owner::Owner;
 pub use self::receive::{ReceiveOptions, Received};
-#[doc(hidden)]
 pub use self::repo::runner as backup_runner;
 pub use self::repo::{
     BackedUp, LastBackup, LastVerification, Location, Repository, RepositoryCheck, RestoreAllOptions,
@@ -135,3 +127,10 @@ pub use self::status::{Agent, Node, NodeState, PoolSpace, Server, ServerState, S
 pub use self::trash::TrashEntry;
 pub use self::verify::{Verdict, Verification, Verifier};
 pub use self::volume::{Attachment, Layout, Limits, Volume};
+pub use csnap_admin::consent::{Consent, Loss};
+pub use csnap_admin::error::{Code, Error, Reason, Result};
+
+#[doc(hidden)]
+pub use self::backup::record_as_raw;
+#[doc(hidden)]
+pub use self::repo::sharing::{RepositorySummary, SharedRepository};

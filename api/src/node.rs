@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use csnap_agent::config::PRIORITY_MAX;
+use csnap_control::node::PRIORITY_MAX;
 use csnap_proto::message::local::{PRIORITY_AUTO, ToAgent};
 use csnap_proto::message::operate::{Fenced, OperatorRequest};
-use csnap_proto::{Feature, Features, GUEST, MULTI, Name, RECONNECT, SHARED, Target};
+use csnap_proto::{Feature, Features, GUEST, Name, RECONNECT, Target};
 
 use crate::cluster::Cluster;
 use crate::error::{Result, fail};
-use crate::internal::{agents, pool, text};
 use crate::session::Session;
+use csnap_admin::{agents, pool, text};
 
 /// An exporter answers only after a handover that is under way.
 const SOCKET_WITHIN: Duration = Duration::from_secs(40);
@@ -29,37 +29,7 @@ pub enum Priority {
     Auto,
 }
 
-/// Which nodes may write a volume that is attached over NBD.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum Sharing {
-    /// One node.
-    #[default]
-    Exclusive,
-    /// One node at a time, for live migration.
-    Movable,
-    /// Several nodes at once, for a cluster file system. Blocks are 4,096 bytes.
-    Multi,
-}
-
-impl Sharing {
-    /// The name of the NBD export. Any number of nodes can read a snapshot, so its name has no suffix.
-    ///
-    /// ```
-    /// # fn main() -> csnap::Result<()> {
-    /// assert_eq!(csnap::Sharing::Movable.export_name(&"vm1".parse()?), "vm1+shared");
-    /// # Ok(()) }
-    /// ```
-    #[must_use]
-    pub fn export_name(self, target: &Target) -> String {
-        match self {
-            Self::Movable if target.snapshot.is_none() => format!("{target}{SHARED}"),
-            Self::Multi if target.snapshot.is_none() => format!("{target}{MULTI}"),
-            _ => target.to_string(),
-        }
-    }
-}
+pub use csnap_admin::devices::Sharing;
 
 /// The result of [`Cluster::upgrade_pool`].
 #[derive(Clone, Debug)]
@@ -98,20 +68,17 @@ impl Cluster {
     }
 
     /// The export name for a client that reconnects and resends its requests, as QEMU does with `reconnect-delay`. After the volume has
-    /// grown, the exporter makes such a client reconnect. In a pool that an older release can still serve, this is [`Sharing::export_name`].
+    /// grown, the exporter makes such a client reconnect.
     pub async fn reconnecting_export_name(&self, target: &Target, sharing: Sharing) -> Result<String> {
         if target.snapshot.is_some() {
             return self.guest_export_name(target, sharing).await;
         }
-        let is_known = self.session().await?.pool_toml().await?.features.has(Feature::ExtendedPolicies);
-        Ok(sharing.export_name(target) + if is_known { RECONNECT } else { "" })
+        Ok(sharing.export_name(target) + RECONNECT)
     }
 
-    /// The export name for a guest that does not reconnect by itself. No second guest can then open the volume. In a pool that records no
-    /// owners, this is [`Sharing::export_name`].
+    /// The export name for a guest that does not reconnect by itself. No second guest can then open the volume.
     pub async fn guest_export_name(&self, target: &Target, sharing: Sharing) -> Result<String> {
-        let is_known = self.session().await?.pool_toml().await?.features.has(Feature::Owners);
-        Ok(sharing.export_name(target) + if is_known { GUEST } else { "" })
+        Ok(sharing.export_name(target) + GUEST)
     }
 
     /// Has this node's exporter serve a volume or snapshot as a vhost-user-blk device, and returns its socket. The socket returns after
@@ -121,13 +88,13 @@ impl Cluster {
         let mut volumes: Vec<_> = self.volumes().await?.into_iter().map(|volume| volume.name).collect();
         volumes.extend(self.trash().await.into_iter().flatten().map(|entry| entry.name));
         let (agent, status) = agents::any(self.dir()).await?;
-        let asked = csnap_exporter::vhost_user_socket(&agent, sharing.export_name(target), volumes);
+        let asked = csnap_control::exporter::vhost_user_socket(&agent, sharing.export_name(target), volumes);
         match tokio::time::timeout(SOCKET_WITHIN, asked).await {
             Ok(Ok(socket)) => Ok(socket),
             Ok(Err(error)) if error.kind() == std::io::ErrorKind::Other => fail!(Io, "{error}"),
             _ => fail!(
                 Unavailable,
-                "the exporter does not answer, or is of an older release; run csnap node restart-exporter {}",
+                "the exporter does not answer; run csnap node restart-exporter {}",
                 status.node
             ),
         }
@@ -155,7 +122,7 @@ impl Cluster {
         let priority = match priority {
             Priority::Fixed(priority @ ..=PRIORITY_MAX) => priority,
             Priority::Fixed(_) => fail!(Invalid, "the priority must be a number from 0 to {PRIORITY_MAX}"),
-            Priority::Auto => agents::require_current(&agent).await.map(|()| PRIORITY_AUTO)?,
+            Priority::Auto => PRIORITY_AUTO,
         };
         Ok(agents::request(&agent, ToAgent::SetPriority { node: node.clone(), priority }).await?)
     }
@@ -169,7 +136,6 @@ impl Cluster {
     /// Replaces a node's exporter with a new process of the installed binary. Guests stay connected, except over TLS.
     pub async fn restart_exporter(&self, node: &Name) -> Result<()> {
         let (agent, status) = agents::any(self.dir()).await?;
-        agents::require_current(&agent).await?;
         if status.nodes.iter().all(|up| up.node != *node) {
             fail!(NotFound, "node {node} is not up; see csnap node list");
         }

@@ -1,14 +1,17 @@
 //! One look at everything that health and metrics are made of.
 //!
-//! Not part of the API: this is visible only for `csnap metrics` and `csnap top`.
+//! This module is unstable. It is public only for `csnap metrics` and `csnap top`.
 
+#![allow(missing_docs, reason = "unstable")]
+
+use csnap_admin::exporters::exporter_stats;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use csnap_agent::NodeConfig;
-use csnap_exporter::{ExportId, ExporterStats, Stall, longest_waits, relabel, stalls, stats};
-use csnap_lockd::client::Lockds;
+use csnap_control::exporter::{ExportId, ExporterStats, Stall, longest_waits, relabel, stalls};
+use csnap_control::lockd::Lockds;
+use csnap_control::node::NodeConfig;
 use csnap_proto::message::local::{AgentDetails, ExporterTrouble, FromAgent, ToAgent};
 use csnap_proto::message::merge::Backlog;
 use csnap_proto::message::policy::Marked;
@@ -20,15 +23,15 @@ use serde::Deserialize;
 use tokio::time::timeout;
 
 use crate::error::unless_missing;
-use crate::internal::agents::{self, AgentSocket};
-use crate::internal::file_system::FileSystem;
-use crate::internal::hosts::Hosts;
-use crate::internal::installed::{Installed, command_for};
-use crate::internal::stores::Stores;
-use crate::internal::{PoolName, devices, group, lockds};
 use crate::schedule::{self, Schedule};
 use crate::session::{Session, live};
 use crate::status::{ServerState, Status};
+use csnap_admin::agents::{self, AgentSocket};
+use csnap_admin::file_system::FileSystem;
+use csnap_admin::hosts::Hosts;
+use csnap_admin::installed::{Installed, command_for};
+use csnap_admin::stores::Stores;
+use csnap_admin::{PoolName, devices, group, lockds};
 
 /// For all questions to the server. Prometheus gives a scrape 10 s.
 const SERVER_WITHIN: Duration = Duration::from_secs(6);
@@ -187,11 +190,9 @@ impl Observation {
             return Ok(());
         }
         let mut session = self.status.ask_server().await?;
-        if session.has_policies().await {
-            (self.schedules, self.marked) = (schedule::list(&mut session).await?, session.marked().await?);
-            let usage = session.usage().await?;
-            self.status.volumes.iter_mut().flatten().for_each(|volume| volume.add_usage(&usage));
-        }
+        (self.schedules, self.marked) = (schedule::list(&mut session).await?, session.marked().await?);
+        let usage = session.usage().await?;
+        self.status.volumes.iter_mut().flatten().for_each(|volume| volume.add_usage(&usage));
         self.relabel_exports(&mut session).await?;
         self.merge_backlog = crate::merging::backlog(&mut session).await?;
         session.close().await;
@@ -292,12 +293,8 @@ async fn ask_node(name: &Name, socket: &Path) -> (LocalNode, Vec<PathBuf>) {
 }
 
 async fn refused_guests(agent: &Path) -> Vec<String> {
-    let asking = csnap_exporter::refused_guests(agent);
+    let asking = csnap_control::exporter::refused_guests(agent);
     timeout(agents::ANSWER_WITHIN, asking).await.ok().and_then(Result::ok).unwrap_or_default()
-}
-
-pub async fn exporter_stats(agent: &Path) -> Option<ExporterStats> {
-    timeout(agents::ANSWER_WITHIN, stats(agent)).await.ok()?.ok()
 }
 
 fn certificates_in(dirs: &[PathBuf]) -> BTreeSet<PathBuf> {

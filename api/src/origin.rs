@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use csnap_pool::origin::{self, Owner};
 use csnap_proto::Name;
 use csnap_proto::message::operate::{OperatorRequest, Source, VolumeInfo};
 use csnap_proto::message::volume::Head;
-use csnap_server::origin::{self, Owner};
 use csnap_storage::Identity;
 use csnap_storage::posix::identity_of;
 use tokio::time::{Instant, sleep};
@@ -20,11 +20,11 @@ use crate::cluster::Cluster;
 use crate::create::{VolumeOptions, create};
 use crate::error::{Result, fail};
 use crate::image::{self, Format};
-use crate::internal::pool;
 use crate::sector;
 use crate::session::Session;
 use crate::verify;
 use crate::volume::{Layout, Volume};
+use csnap_admin::pool;
 
 /// The directories with persistent names of devices.
 const DEVICE_NAMES: [&str; 2] = ["/dev/mapper", "/dev/disk/by-id"];

@@ -12,8 +12,8 @@ use tokio::time::timeout;
 use crate::cluster::Cluster;
 use crate::consent::Loss;
 use crate::error::{Result, fail, unless_missing};
-use crate::internal::agents;
 use crate::session::{Session, unexpected};
+use csnap_admin::agents;
 
 /// A guest that a volume belongs to, whether or not it is connected at the moment. It is displayed with its program, pid and node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,13 +68,13 @@ pub(crate) fn loss(GuestLoss { disk, guest, is_stopped }: GuestLoss) -> Loss {
     }
 }
 
-/// The owners of one volume or of all, and whether they contest it. Empty while an older release runs.
+/// The owners of one volume or of all, and whether they contest it.
 pub(crate) async fn list(
     session: &mut Session,
     of: Option<VolumeId>,
 ) -> anyhow::Result<BTreeMap<VolumeId, (Vec<Owner>, bool)>> {
     let mut all = BTreeMap::new();
-    while session.knows_owners().await {
+    loop {
         let after = all.last_key_value().map(|(volume, _)| (*volume, None));
         let reply = session.request(OperatorRequest::Owner(OwnerRequest::List { of, after })).await?;
         let OperatorReply::Owner(OwnerReply::Disks(page)) = reply else { return Err(unexpected()) };
@@ -96,11 +96,10 @@ impl Cluster {
         let mut session = self.session().await?;
         let guests = async {
             let volume = unless_missing(session.volume(name).await, true)?.map(|volume| volume.id);
-            let asking = csnap_exporter::disown(&session.agent, name.clone(), volume);
+            let asking = csnap_control::exporter::disown(&session.agent, name.clone(), volume);
             let guests = timeout(agents::LAST_RESORT_WITHIN, asking).await.ok().and_then(std::io::Result::ok);
-            let guests = guests.with_context(|| {
-                format!("the exporter of {} does not answer, or is of an older release", session.node)
-            })?;
+            let guests =
+                guests.with_context(|| format!("the exporter of {} does not answer", session.node))?;
             if guests.is_empty() {
                 fail!(
                     NotFound,

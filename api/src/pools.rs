@@ -2,8 +2,8 @@
 
 use crate::cluster::Cluster;
 use crate::error::{Result, fail};
-use crate::internal::PoolName;
-use crate::internal::installed::Installed;
+use csnap_admin::PoolName;
+use csnap_admin::installed::Installed;
 
 impl Cluster {
     /// The name of this handle's pool. That of a cluster's first pool is `default`.

@@ -19,13 +19,13 @@ use crate::copy::PIECES_AT_ONCE;
 use crate::create::VolumeOptions;
 use crate::error::{Code, Result, code_of, fail, unless_missing};
 use crate::event::Progress;
-use crate::internal::pool;
 use crate::session::Session;
 use crate::staging::increment::{self, RECEIVING};
 use crate::staging::{Draft, Incoming, Room, Shape, Writer};
 use crate::stream::{Header, Identity, Item, Reader, What};
 use crate::volume::Layout;
 use crate::{diff, label};
+use csnap_admin::pool;
 
 /// The settings of [`Cluster::receive`].
 #[derive(Clone, Debug, Default)]

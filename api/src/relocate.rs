@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 
 use anyhow::Context;
 use csnap_backup::shell::millis;
+use csnap_proto::TRANSIT_PREFIX;
 use csnap_proto::message::label::{KEEP, PENDING, RECEIVED, REPOSITORY, RESERVED, RESTORED, SECTOR};
 use csnap_proto::{Name, RequestToken, Target};
-use csnap_server::core::TRANSIT_PREFIX;
 
 use crate::consent::Consent;
 use crate::error::{Code, Reason, Result, code_of, fail};
@@ -265,7 +265,7 @@ impl Move<'_> {
                 "{name} or one of its snapshots is in use on node {node}; stop its guest, or detach it"
             );
         }
-        Ok(self.from.check_unreserved(now_called).await?)
+        Ok(())
     }
 
     /// Gives the copy the source's properties. Returns false if the source has changed since it was copied.

@@ -11,9 +11,9 @@ use crate::consent::{Consent, Loss};
 use crate::copy::{attach, release, zero};
 use crate::create::warn_if_unaligned;
 use crate::error::{Result, fail};
-use crate::internal::{pool, text};
 use crate::session::{Session, live};
 use crate::{sector, sparse};
+use csnap_admin::{pool, text};
 
 /// The size that a volume is to have, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,13 +47,12 @@ impl Cluster {
     pub async fn resize(&self, name: &Name, size: NewSize, consent: impl Into<Consent>) -> Result<Resized> {
         let consent = consent.into();
         let mut session = self.session().await?;
-        let resized = resize(self, &mut session, name, size, consent).await;
+        let resized = resize(&mut session, name, size, consent).await;
         session.finish(resized).await
     }
 }
 
 async fn resize(
-    cluster: &Cluster,
     session: &mut Session,
     name: &Name,
     size: NewSize,
@@ -78,7 +77,6 @@ async fn resize(
     if cut.is_none() {
         grow(session, &config, &volume, size_bytes).await?;
     } else {
-        cluster.check_unreserved(name).await?;
         resize_detached(session, &config, name, size_bytes).await?;
     }
     warn_if_unaligned(&session.events, size_bytes);

@@ -16,11 +16,11 @@ use crate::cluster::Cluster;
 use crate::consent::{Consent, Loss};
 use crate::copy::{Before, attach, copy, release};
 use crate::error::{Result, fail};
-use crate::internal::random::draw;
-use crate::internal::{agents, text};
 use crate::resize::{check_not_truncated, resize_detached};
 use crate::session::{OWNERSHIP_ENDS_WITHIN, RETRY_PAUSE, Session, live, unexpected};
 use crate::{diff, owner};
+use csnap_admin::random::draw;
+use csnap_admin::{agents, text};
 
 /// An exporter gets ten seconds to suspend its volume, because it syncs first. Time without a server does not count.
 const SUSPEND_ASKS_MAX: u32 = 2000;
@@ -75,7 +75,6 @@ impl Cluster {
 
     /// As [`Self::rollback`], with options.
     pub async fn rollback_with(&self, snapshot: &Target, options: &RollbackOptions) -> Result<RolledBack> {
-        self.check_unreserved(&snapshot.volume).await?;
         let mut session = self.session().await?;
         let undo = async {
             session.set_consent(options.consent).await?;

@@ -11,17 +11,16 @@ use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
 use csnap_proto::message::policy::{
     self, KEEP_MAX, PolicyReply, PolicyRequest, ScheduleDetails, ScheduleInfo,
 };
-use csnap_proto::{Feature, Name, Target};
+use csnap_proto::{Name, Target};
 
 pub use self::change::{ScheduleChange, ScheduleChanged};
 pub use self::time_of_day::{TimeOfDay, Zone};
 use crate::cluster::Cluster;
 use crate::consent::Consent;
 use crate::error::{Result, fail, unless_missing};
-use crate::internal::agents;
-use crate::internal::text::system_time;
 use crate::repo::state::dismiss_wanted;
 use crate::session::Session;
+use csnap_admin::text::system_time;
 
 /// How often a schedule takes snapshots, and which of them it keeps. Periods are those of [`ScheduleOptions::at`], and weeks begin on Monday.
 ///
@@ -283,7 +282,6 @@ async fn pruned_by(session: &mut Session, scope: &Scope, rule: Rule) -> anyhow::
 
 /// Oldest first. Unlike [`Cluster::pruned_by`], it includes those that are held, open or kept for a backup.
 pub(crate) async fn snapshots_of(session: &mut Session, volume: &Name) -> anyhow::Result<Vec<Target>> {
-    agents::require(&session.agent, Feature::MergedLayers).await?;
     let volume = session.volume(volume).await?.id;
     let rows = session.list::<((_, _), Target)>(
         |last| PolicyRequest::ScheduledList { volume, after: last.map(|((_, epoch), _)| *epoch) },
@@ -293,21 +291,10 @@ pub(crate) async fn snapshots_of(session: &mut Session, volume: &Name) -> anyhow
 }
 
 pub(crate) async fn list(session: &mut Session) -> anyhow::Result<Vec<Schedule>> {
-    let is_extended = session.has_extended_policies().await?;
     let rows = session.list::<(ScheduleInfo, ScheduleDetails)>(
-        |last| {
-            let after = last.map_or(0, |(last, _)| last.number);
-            if is_extended {
-                PolicyRequest::ScheduleListWith { after }
-            } else {
-                PolicyRequest::ScheduleList { after }
-            }
-        },
+        |last| PolicyRequest::ScheduleListWith { after: last.map_or(0, |(last, _)| last.number) },
         |reply| match reply {
             PolicyReply::SchedulesWith(rows) => Some(rows),
-            PolicyReply::Schedules(rows) => {
-                Some(rows.into_iter().map(|info| (info, ScheduleDetails::default())).collect())
-            }
             _ => None,
         },
     );
@@ -325,9 +312,6 @@ pub(crate) async fn list(session: &mut Session) -> anyhow::Result<Vec<Schedule>>
 }
 
 pub(crate) async fn patterns(session: &mut Session) -> anyhow::Result<Vec<(String, Rule, ScheduleOptions)>> {
-    if !session.has_extended_policies().await? {
-        return Ok(Vec::new());
-    }
     let rows = session.list::<(String, _, _)>(
         |last| PolicyRequest::PatternList(last.map(|(pattern, ..)| pattern.clone()).unwrap_or_default()),
         |reply| if let PolicyReply::Patterns(rows) = reply { Some(rows) } else { None },

@@ -13,8 +13,8 @@ use time::format_description::well_known::Iso8601;
 use crate::cluster::Cluster;
 use crate::error::{Code, Error, Result, fail};
 use crate::event::Events;
-use crate::internal::text::{exact_utc, system_time};
 use crate::session::{Session, expect_snapshot, live};
+use csnap_admin::text::{exact_utc, system_time};
 
 /// What follows the `@`.
 #[derive(Clone, Debug, PartialEq, Eq)]

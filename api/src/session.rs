@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use csnap_client::{ClientConfig, Operator, OperatorError, ServerSource};
+use csnap_pool::term::PoolToml;
 use csnap_proto::limits::NAME_BYTES_MAX;
 use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::operate::{
@@ -14,7 +15,6 @@ use csnap_proto::message::operate::{
 use csnap_proto::message::owner::{self, Obstacle, OwnerReply};
 use csnap_proto::message::policy::{Marked, PolicyReply, PolicyRequest, Usage};
 use csnap_proto::{Feature, InstanceId, Name, Target, Term, VolumeId};
-use csnap_server::term::PoolToml;
 use nix::unistd::{Uid, User};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -23,7 +23,7 @@ use crate::consent::Consent;
 use crate::error::{Error, Result, fail};
 use crate::event::Events;
 use crate::instance::Instance;
-use crate::internal::{agents, pool};
+use csnap_admin::{agents, pool};
 
 /// A failover that lasts this long needs an operator.
 const SERVER_WITHIN: Duration = Duration::from_secs(60);
@@ -50,9 +50,6 @@ pub(crate) struct Session {
     pub(crate) node: Name,
     /// The newest term that serves.
     serves: watch::Receiver<Term>,
-    has_policies: Option<bool>,
-    is_extended: bool,
-    knows_owners: Option<bool>,
     consent: Consent,
     pub(crate) events: Events,
 }
@@ -61,16 +58,18 @@ impl Session {
     /// Finds the server through any of the agents `all`. It connects at the first request.
     pub(crate) fn new(all: Vec<PathBuf>, agent: PathBuf, node: Name, events: Events) -> anyhow::Result<Self> {
         let serves = agents::serving_term(agent.clone());
-        let operator =
-            |id| Ok(Operator::new(ServerSource::Agents(all), node.clone(), id)?.told_by(serves.clone()));
+        let operator = |id| {
+            let mut operator =
+                Operator::new(ServerSource::Agents(all), node.clone(), id)?.told_by(serves.clone());
+            operator.want_obstacles();
+            operator.introduce(user());
+            Ok(operator)
+        };
         Ok(Self {
             instance: Instance::new(operator)?,
             agent,
             node,
             serves,
-            has_policies: None,
-            is_extended: false,
-            knows_owners: None,
             consent: Consent::Withheld,
             events,
         })
@@ -90,10 +89,6 @@ impl Session {
 
     /// Sends one request. Waits through failovers, while a lost node is being fenced, and while a `+shared` attachment ends.
     pub(crate) async fn request(&mut self, request: OperatorRequest) -> anyhow::Result<OperatorReply> {
-        if request.is_mutating() {
-            // Introduces the user, for the history.
-            self.has_policies().await;
-        }
         let mut first_refused = None;
         loop {
             let asking = Box::pin(self.instance.operator().request(request.clone()));
@@ -144,23 +139,11 @@ impl Session {
         Ok(())
     }
 
-    /// Whether every node understands requests about owners.
-    pub(crate) async fn knows_owners(&mut self) -> bool {
-        if self.knows_owners.is_none() {
-            self.knows_owners = Some(agents::require(&self.agent, Feature::Owners).await.is_ok());
-            if self.knows_owners == Some(true) {
-                self.instance.operator().want_obstacles();
-            }
-        }
-        self.knows_owners == Some(true)
-    }
-
     /// Also returns how long the request took, once there was a server to ask.
     pub(crate) async fn timed(
         &mut self,
         request: OperatorRequest,
     ) -> anyhow::Result<(OperatorReply, Duration)> {
-        self.has_policies().await;
         with_server(&self.agent, &self.events, Box::pin(self.instance.operator().connect())).await?;
         let asked = Instant::now();
         Ok((self.request(request).await?, asked.elapsed()))
@@ -272,50 +255,11 @@ impl Session {
         }
     }
 
-    /// Whether every node understands schedules, holds, limits and the history. A server of an older release would hang up.
-    pub(crate) async fn has_policies(&mut self) -> bool {
-        if self.has_policies.is_none() {
-            self.has_policies =
-                Some(self.knows_owners().await || agents::require_current(&self.agent).await.is_ok());
-            if self.has_policies == Some(true) {
-                self.instance.operator().introduce(user());
-            }
-        }
-        self.has_policies == Some(true)
-    }
-
-    /// Whether every node understands the [extended](PolicyRequest::is_extended) requests. Only a sure "no" is `false`, because a
-    /// delete then bypasses the trash.
-    pub(crate) async fn has_extended_policies(&mut self) -> anyhow::Result<bool> {
-        self.is_extended = self.is_extended
-            || agents::require(&self.agent, Feature::ExtendedPolicies).await.is_ok()
-            || self.pool_toml().await?.features.has(Feature::ExtendedPolicies);
-        Ok(self.is_extended)
-    }
-
-    /// Whether labels can be set: the pool has been upgraded.
-    pub(crate) async fn has_labels(&self) -> anyhow::Result<bool> {
-        Ok(self.pool_toml().await?.features.has(Feature::ExtendedPolicies))
-    }
-
-    pub(crate) async fn require_extended_policies(&mut self) -> anyhow::Result<()> {
-        if self.has_extended_policies().await? {
-            Ok(())
-        } else {
-            agents::require(&self.agent, Feature::ExtendedPolicies).await
-        }
-    }
-
     pub(crate) async fn pool_toml(&self) -> anyhow::Result<PoolToml> {
         Ok(pool::open(&pool::path_of(&self.agent).await?).await?.toml)
     }
 
     pub(crate) async fn policy(&mut self, request: PolicyRequest) -> anyhow::Result<OperatorReply> {
-        if request.is_extended() {
-            self.require_extended_policies().await?;
-        } else if !self.has_policies().await {
-            agents::require_current(&self.agent).await?;
-        }
         self.request(OperatorRequest::Policy(request)).await
     }
 
@@ -336,11 +280,8 @@ impl Session {
         }
     }
 
-    /// The snapshots that are held or damaged. Empty while an older release runs.
+    /// The snapshots that are held or damaged.
     pub(crate) async fn marked(&mut self) -> anyhow::Result<Vec<Marked>> {
-        if !self.has_policies().await {
-            return Ok(Vec::new());
-        }
         self.list(
             |last| PolicyRequest::MarkedList { after: last.map(|last: &Marked| last.snapshot) },
             |reply| if let PolicyReply::Marked(rows) = reply { Some(rows) } else { None },
@@ -348,11 +289,8 @@ impl Session {
         .await
     }
 
-    /// Each volume's space as the last [`Self::status`] measured it, and its limit. Empty while an older release runs.
+    /// Each volume's space as the last [`Self::status`] measured it, and its limit.
     pub(crate) async fn usage(&mut self) -> anyhow::Result<BTreeMap<VolumeId, Usage>> {
-        if !self.has_policies().await {
-            return Ok(BTreeMap::new());
-        }
         let rows = self.list::<Usage>(
             |last| PolicyRequest::UsageList { after: last.map(|last| last.volume) },
             |reply| if let PolicyReply::Usage(rows) = reply { Some(rows) } else { None },

@@ -11,12 +11,12 @@ use crate::cluster::Cluster;
 use crate::consent::Consent;
 use crate::error::{Result, fail, unless_missing};
 use crate::hold::{self, Holds};
-use crate::internal::random::draw;
-use crate::internal::text::system_time;
 use crate::label::{self, Labels};
 use crate::session::{Session, expect_snapshot, unexpected};
 use crate::space;
 use crate::volume::Attachment;
+use csnap_admin::random::draw;
+use csnap_admin::text::system_time;
 
 /// The properties of a snapshot.
 #[derive(Clone, Debug)]
@@ -217,7 +217,7 @@ async fn create(
     session.set_consent(options.consent).await?;
     let token = RequestToken(draw()?);
     let creation = Creation::Snapshots { targets: targets.to_vec(), token, freeze: options.freeze };
-    let request = label::request_for(session, creation, &options.labels).await?;
+    let request = label::request_for(creation, &options.labels)?;
     let (reply, took) = session.timed(request).await?;
     let mut created = Vec::new();
     if let OperatorReply::Snapshot(only) = reply {

@@ -5,22 +5,22 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
+use csnap_control::store::Role;
 use csnap_proto::Name;
 use csnap_proto::message::local::{self, AgentStatus, ClientReport, LockdInfo, NodeInfo, ServerAddress};
 use csnap_proto::message::operate::CreateTimes;
 use csnap_storage::FREE_BYTES_UNKNOWN;
-use csnap_store::message::Role;
 use futures_util::future::join_all;
 
 use crate::cluster::Cluster;
 use crate::error::Result;
 use crate::event::Events;
-use crate::internal::agents::{self, AgentSocket};
-use crate::internal::installed::HostSummary;
-use crate::internal::stores::{Stores, Survey, is_overfilled};
-use crate::internal::{group, lockds};
 use crate::session::Session;
 use crate::volume::Volume;
+use csnap_admin::agents::{self, AgentSocket};
+use csnap_admin::installed::HostSummary;
+use csnap_admin::stores::{Stores, Survey, is_overfilled};
+use csnap_admin::{group, lockds};
 
 /// The state of a cluster.
 #[derive(Debug)]

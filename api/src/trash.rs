@@ -9,9 +9,9 @@ use csnap_proto::{Name, VolumeId};
 use crate::cluster::Cluster;
 use crate::consent::Consent;
 use crate::error::{Result, fail, unless_missing};
-use crate::internal::text::system_time;
 use crate::session::{Session, unexpected};
 use crate::volume::Volume;
+use csnap_admin::text::system_time;
 
 /// A deleted volume that can be brought back.
 #[derive(Clone, Debug)]
@@ -111,9 +111,6 @@ impl Cluster {
 }
 
 pub(crate) async fn list(session: &mut Session) -> anyhow::Result<Vec<TrashEntry>> {
-    if !session.has_extended_policies().await? {
-        return Ok(Vec::new());
-    }
     let rows = session.list::<TrashInfo>(
         |last| PolicyRequest::TrashList { after: last.map(|last| last.volume) },
         |reply| if let PolicyReply::Trash(rows) = reply { Some(rows) } else { None },

@@ -10,10 +10,10 @@ use std::path::PathBuf;
 use anyhow::Context;
 use bytes::Bytes;
 use csnap_client::{ClientConfig, RequestError, Volume};
+use csnap_pool::check;
 use csnap_proto::message::operate::{ContentHash, OperatorReply, OperatorRequest, RefusalKind, SnapshotInfo};
 use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::{Epoch, Layer, Name, Target, VolumeId};
-use csnap_server::check;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::cluster::Cluster;
@@ -22,9 +22,9 @@ use crate::diff;
 use crate::error::{Code, Error, Result, fail, unless_missing};
 use crate::event::Events;
 use crate::hash_tree::HashTree;
-use crate::internal::pool;
 use crate::session::{Session, unexpected};
 use crate::sparse;
+use csnap_admin::pool;
 
 /// Direct I/O needs a size that is a multiple of this.
 const DIRECT_BYTES: u64 = 4096;
@@ -160,7 +160,7 @@ impl Verifier {
         if !matches!(result.verdict, Verdict::Gone)
             && is_damaged != self.marked_damaged.contains(&(volume, epoch))
         {
-            // A pool that is not upgraded refuses this, and the verdict stands all the same.
+            // The verdict stands even if the server cannot record it.
             let _ = session.policy(PolicyRequest::Verified { volume, epoch, is_damaged }).await;
         }
         self.left.next();

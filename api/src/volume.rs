@@ -12,10 +12,10 @@ use csnap_proto::{Name, Target, VolumeId};
 use crate::cluster::Cluster;
 use crate::consent::Consent;
 use crate::error::Result;
-use crate::internal::text::system_time;
 use crate::label::{self, Labels};
 use crate::owner::{self, Owner};
 use crate::session::{Session, unexpected};
+use csnap_admin::text::system_time;
 
 const MEASURE_WITHIN: Duration = Duration::from_secs(2);
 
@@ -256,19 +256,14 @@ impl Cluster {
     pub async fn rename_volume_with(&self, from: &Name, to: &Name, consent: Consent) -> Result<()> {
         let mut session = self.session().await?;
         let renamed = async {
-            let volume = Volume::named(&mut session, from).await?;
+            session.volume(from).await?;
             if consent != Consent::Given {
                 consent.check(Box::pin(self.losses_of_rename(&mut session, from, to)).await?)?;
             }
-            session.done(OperatorRequest::VolumeRename { from: from.clone(), to: to.clone() }).await?;
-            Ok(volume)
+            session.done(OperatorRequest::VolumeRename { from: from.clone(), to: to.clone() }).await
         };
         let renamed = renamed.await;
-        let volume = session.finish(renamed).await?;
-        if let Some(node) = volume.reserved_for().filter(|_| volume.owners.is_empty()) {
-            self.events.notice(&format!("warning: a kernel device on node {node} reconnects only under the name that it was attached by"));
-        }
-        Ok(())
+        session.finish(renamed).await
     }
 
     /// Changes a volume's limits, and returns the new ones. `None` keeps a limit, and 0 removes it. A running guest is affected at once.
@@ -285,5 +280,14 @@ impl Cluster {
             return Err(unexpected().into());
         };
         Ok(Limits::new(limit))
+    }
+}
+
+impl Volume {
+    /// The node that has the volume as an [exclusive device](Cluster::attach_device), also while its exporter is down.
+    #[must_use]
+    pub fn reserved_for(&self) -> Option<&str> {
+        let device = self.owners.iter().find(|owner| owner.is_device() && owner.is_exclusive());
+        device.map(|device| device.node().as_str())
     }
 }

@@ -34,9 +34,9 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
-use csnap::internal::hosts::{self, Hosts};
-use csnap::internal::installed;
 use csnap::{Code, Name, Selector, SnapshotRange};
+use csnap_admin::hosts::{self, Hosts};
+use csnap_admin::installed;
 
 pub(crate) use self::attach::{Attach, AttachUse};
 pub(crate) use self::cluster::{Cluster, Config};

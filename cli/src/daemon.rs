@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 use csnap::Cluster;
-use csnap::internal::hosts::Hosts;
-use csnap::internal::installed::{Installed, use_relays_under};
-use csnap::internal::process::{block_on, ready_until, shutdown};
-use csnap::internal::{agents, binary, exporters, pool};
 use csnap::observation::Site;
+use csnap_admin::hosts::Hosts;
+use csnap_admin::installed::{Installed, use_relays_under};
+use csnap_admin::process::{block_on, ready_until, shutdown};
+use csnap_admin::{agents, binary, exporters, pool};
 use csnap_agent::shell::{Installation, Programs};
 use csnap_agent::{Io, NodeConfig, OnFull, SnapshotReads};
 use csnap_exporter::ExportConfig;
@@ -47,7 +47,7 @@ const DESCRIPTORS: u64 = 524_288;
 /// Tells `csnap up`, if it has started this daemon, the error that the daemon exits with.
 pub(crate) fn tell_up(prefix: &str, error: &anyhow::Error) {
     if std::env::var_os(ERRORS_TO_STDOUT).is_some() {
-        let _ = writeln!(std::io::stdout(), "{prefix}{}", csnap::internal::one_line(error));
+        let _ = writeln!(std::io::stdout(), "{prefix}{}", csnap_admin::one_line(error));
     }
 }
 
@@ -124,7 +124,7 @@ fn keep_running(program: &[OsString], pause: Duration, is_needed: impl Fn() -> b
 pub(crate) fn scrubber(daemon: &Daemon) -> anyhow::Result<()> {
     let (config, _) = begin(daemon)?;
     let _ = rustix::process::nice(10);
-    let scrub = csnap::internal::scrubber::run(&config.agent_sock, &config.pool, &config.state);
+    let scrub = csnap_runner::scrubber::run(&config.agent_sock, &config.pool, &config.state);
     block_on(tokio::task::LocalSet::new().run_until(Box::pin(scrub)))
 }
 
@@ -215,7 +215,7 @@ pub(crate) fn export(daemon: &Daemon) -> anyhow::Result<()> {
     let _ = rustix::process::configure_io_flusher_behavior(true);
     let result = begin(daemon).and_then(|(config, _)| run_exporter(config, daemon.take_over.is_some()));
     if let (Some(agent), Err(error)) = (&daemon.take_over, &result) {
-        let mut reason = csnap::internal::one_line(error);
+        let mut reason = csnap_admin::one_line(error);
         reason.truncate(reason.floor_char_boundary(FAILURE_BYTES_MAX));
         // Without the reason, the agent still learns of the exit.
         let _ = block_on(agents::request_within(

@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use csnap::internal::stores::{Stores, use_certificate_under};
 use csnap::observation::Site;
 use csnap::{BackupOptions, Cluster, Reason, ReceiveOptions, SendOptions};
+use csnap_admin::stores::{Stores, use_certificate_under};
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -38,7 +38,7 @@ pub(crate) fn run(dir: &Path, json: bool, command: Command) -> anyhow::Result<Ex
         Command::Health => {
             return health::show(json, &block_on(async { Ok(cluster.health_of_all_pools().await) })?);
         }
-        Command::Web(options) => csnap::internal::process::block_on(Box::pin(web::run(dir, json, options)))?,
+        Command::Web(options) => csnap_admin::process::block_on(Box::pin(web::run(dir, json, options)))?,
         Command::Cluster(args::Cluster::Recover { .. })
         | Command::Pool(args::Pool::List)
         | Command::Top
@@ -171,14 +171,6 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
             Ok(ServerUse::Action(action)) => node::server(cluster, json, action).await,
             Ok(ServerUse::Daemon(_)) | Err(_) => bail!("csnap server needs a command"),
         },
-        Command::Pool(args::Pool::Upgrade) => {
-            pool::run(cluster, json, args::Pool::Upgrade).await?;
-            // The pool works without a member record.
-            csnap_host::commands::members::create_record_if_missing(dir)
-                .await
-                .unwrap_or_else(|error| output::note(csnap::internal::one_line(&error)));
-            Ok(())
-        }
         Command::Pool(command) => pool::run(cluster, json, command).await,
         Command::Cluster(command) => cluster::run(dir, json, command).await,
         Command::Config(Config::Check { file }) => config::run(&file, json),

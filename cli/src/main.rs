@@ -31,8 +31,8 @@ fn main() -> ExitCode {
             std::process::abort();
         }));
     }
-    let _ = csnap::internal::binary::path();
-    csnap::internal::process::on_notice(|text| output::note(text));
+    let _ = csnap_admin::binary::path();
+    csnap_admin::process::on_notice(|text| output::note(text));
     let cli = match args::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(code) => return code,
@@ -52,8 +52,8 @@ fn main() -> ExitCode {
 fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     let (dir, Cli { json, command, .. }) = (&cli.pool_dir()?, cli);
     if !command.is_daemon() {
-        csnap::internal::lockds::trust_owners(dir);
-        csnap::internal::installed::use_relays_under(dir);
+        csnap_admin::lockds::trust_owners(dir);
+        csnap_admin::installed::use_relays_under(dir);
     }
     let tell_up = |prefix| move |error: &anyhow::Error| daemon::tell_up(prefix, error);
     match command {

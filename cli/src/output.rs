@@ -4,9 +4,9 @@ use std::io::{IsTerminal, Write};
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
-pub(crate) use csnap::internal::text::{interval, quoted};
-use csnap::internal::{code_of, fail, one_line};
 use csnap::{Consent, Event, Loss, Name, Reason};
+pub(crate) use csnap_admin::text::{interval, quoted};
+use csnap_admin::{code_of, fail, one_line};
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// One line: what, and the causes that led to it.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail};
-use csnap::internal::fail;
+use csnap_admin::fail;
 use csnap_transport::listener;
 
 use super::connected;
@@ -52,7 +52,7 @@ pub(crate) fn attach(remote: &Remote, wanted: Option<Device>, shape: DeviceShape
     if let Some(path) = existing(remote, wanted, shape)? {
         return Ok(path);
     }
-    let mut keeper = Command::new(csnap::internal::binary::path()?);
+    let mut keeper = Command::new(csnap_admin::binary::path()?);
     // It must not keep a file system busy with its working directory.
     keeper.current_dir("/").args(["attach", "--keep", "--uri", remote.uri()]);
     keeper.arg(wanted.map_or_else(|| AUTO.into(), Device::path));

@@ -4,7 +4,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use csnap::internal::fail;
+use csnap_admin::fail;
 
 use super::kernel::{Device, Kept};
 use super::negotiate::{self, Export};

@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use csnap::internal::fail;
+use csnap_admin::fail;
 use csnap_nbd_export::shell::age;
 use csnap_proto::Time;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -52,13 +52,8 @@ const STRANGER_PAUSE: Duration = Duration::from_secs(5);
 /// How long a device that nobody uses may be looked at by others, as udev does when it comes.
 const IDLE_WITHIN: Duration = Duration::from_secs(5);
 
-/// What the owner of a keeper decides and learns.
+/// What the owner of a keeper learns.
 pub(crate) trait Owner {
-    /// Whether no other node can have had the volume as a device since this one was connected.
-    fn still_has_volume(&self) -> anyhow::Result<bool> {
-        Ok(true)
-    }
-
     /// Why requests wait or fail; `None` when the device is connected again.
     fn report(&self, _trouble: Option<Trouble>) {}
 }
@@ -222,7 +217,7 @@ impl Keeper {
                 }
             }
             while owed > 0 && self.is_ours() {
-                match self.offer(owner) {
+                match self.offer() {
                     Ok(true) => owner.report(None),
                     Ok(false) => return self.give_up(owner),
                     Err(error) => {
@@ -310,17 +305,13 @@ impl Keeper {
 
     /// Gives the kernel a new socket, if the export is there and still the same one, by whatever version it is served.
     /// `false` if the device must never have one again.
-    fn offer(&mut self, owner: &impl Owner) -> anyhow::Result<bool> {
+    fn offer(&mut self) -> anyhow::Result<bool> {
         let connected = negotiate::reconnect(&self.remote, self.since);
         let has_lost = connected.as_ref().is_err_and(anyhow::Error::is::<negotiate::RefusedForGood>);
-        // In this order, so that the connection keeps the answer true.
-        let has_volume = owner.still_has_volume();
-        if has_lost || matches!(has_volume, Ok(false)) {
-            connected.into_iter().for_each(|(socket, _)| negotiate::decline(socket));
+        if has_lost {
             return Ok(false);
         }
         let (socket, export) = connected?;
-        has_volume?;
         // The kernel may have cached data that was cut off.
         if export.may_grow()
             && export.is_same_volume(&self.export)

@@ -4,8 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use csnap::Target;
-use csnap::internal::mounts::{self, Entry};
-use csnap_proto::VolumeId;
+use csnap_admin::mounts::{self, Entry};
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 
@@ -130,8 +129,6 @@ pub(crate) struct Record {
     pub(crate) shape: DeviceShape,
     /// As it was at the first connection.
     pub(crate) export: Export,
-    /// The volume, if it is reserved for this node.
-    pub(crate) reserved: Option<VolumeId>,
     /// Tells the device from an earlier one of the same number and volume.
     pub(crate) nonce: u64,
     /// When the device was connected, after boot.

@@ -26,10 +26,10 @@ mod stack;
 use std::path::{Path, PathBuf};
 
 use anyhow::bail;
-use csnap::internal::devices::{self, Request};
-use csnap::internal::fail;
-use csnap::internal::installed::POOLS;
 use csnap::{Cluster, Sharing, Target};
+use csnap_admin::devices::{self, Request};
+use csnap_admin::fail;
+use csnap_admin::installed::POOLS;
 use tokio::task::spawn_blocking;
 
 pub use background::{AUTO, keep};
@@ -78,7 +78,6 @@ pub async fn detach(dir: &Path, what: &Path) -> anyhow::Result<PathBuf> {
         (device, _) => (device?, what.to_owned()),
     };
     match device.keeper() {
-        // Without the service, the volume stays reserved until the service is back.
         Some(Kept::ByService(record))
             if tokio::net::UnixStream::connect(record.dir.join(devices::SOCKET)).await.is_ok() =>
         {

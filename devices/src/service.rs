@@ -2,9 +2,7 @@
 //!
 //! It has no state of its own. The kernel stores a [`Record`] with each device, and carries the I/O also while the service is down.
 //!
-//! Each device is a guest of its own to the exporter, by its [`Record::nonce`]. A pool that records no owners has reservations instead.
-//!
-//! Invariant: a volume is reserved before its device is connected, and released only when it has none. Both happen in the volume's turn.
+//! Each device is a guest of its own to the exporter, by its [`Record::nonce`].
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -14,16 +12,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use csnap::internal::devices::{self, NEEDS_ROOT, Reply, Request};
-use csnap::internal::reservation::Reservations;
-use csnap::internal::{binary, code_of, fail, one_line, process};
 use csnap::{Cluster, Name, Sharing, Target};
+use csnap_admin::devices::{self, NEEDS_ROOT, Reply, Request};
+use csnap_admin::{binary, code_of, fail, one_line, process};
 use csnap_proto::VolumeId;
-use csnap_proto::message::label::RESERVATION;
 use serde_json::{Value, json};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::process::Command;
-use tokio::runtime::Handle;
 use tokio::sync::OwnedMutexGuard;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -36,8 +31,6 @@ use super::remote::Remote;
 use super::shape::DeviceShape;
 use super::stack::Stack;
 
-/// A reboot or a crash leaves reservations without devices.
-const SWEEP_EVERY: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// A detach waits this long for the volume to be free. It succeeds without a cluster too.
@@ -45,8 +38,9 @@ const RELEASED_WITHIN: Duration = Duration::from_secs(5);
 const RELEASE_PAUSE: Duration = Duration::from_millis(20);
 
 struct Service {
-    reservations: Reservations,
-    /// A lock for each volume that is being attached or released.
+    cluster: Cluster,
+    node: Name,
+    /// A lock for each volume that is being attached.
     turns: Mutex<BTreeMap<VolumeId, Weak<tokio::sync::Mutex<()>>>>,
     /// By [`Record::nonce`].
     troubles: Mutex<BTreeMap<u64, Trouble>>,
@@ -59,8 +53,12 @@ pub fn run(node: Name, agent_sock: &Path) -> anyhow::Result<()> {
     process::block_on(async {
         let listener =
             listen(&socket).await.with_context(|| format!("cannot listen on {}", socket.display()))?;
-        let reservations = Reservations { cluster: Cluster::new(dir), node };
-        let service = Arc::new(Service { reservations, turns: Mutex::default(), troubles: Mutex::default() });
+        let service = Arc::new(Service {
+            cluster: Cluster::new(dir),
+            node,
+            turns: Mutex::default(),
+            troubles: Mutex::default(),
+        });
         for (device, record) in service.devices()? {
             service.keep(Keeper::adopt(device, &record)?, &record);
             info!("adopted {} of {}", device.path().display(), record.target);
@@ -69,7 +67,6 @@ pub fn run(node: Name, agent_sock: &Path) -> anyhow::Result<()> {
             () = process::ready_until(process::shutdown()?) => Ok(()),
             () = binary::replaced() => Ok(()),
             never = service.accept(listener) => match never {},
-            never = service.sweep() => match never {},
         }
     })
 }
@@ -95,7 +92,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Service {
     fn cluster(&self) -> &Cluster {
-        &self.reservations.cluster
+        &self.cluster
     }
 
     fn devices(&self) -> anyhow::Result<Vec<(Device, Record)>> {
@@ -193,7 +190,7 @@ impl Service {
         let volume = target.snapshot.is_none().then_some(id);
         for (device, record) in self.devices()? {
             if record.target == target || volume.is_some() && record.export.volume() == volume {
-                self.check_serves(device, &record, &remote).await?;
+                self.check_serves(device, &record, &remote)?;
                 if wanted.is_none_or(|wanted| wanted == device) {
                     let has = record.export.clone();
                     spawn_blocking(move || connected::check_and_follow(device, &has, &remote, shape))
@@ -210,8 +207,6 @@ impl Service {
         if export.volume() != volume {
             fail!(Busy, "{target} was replaced by another volume meanwhile; try again");
         }
-        let is_reserved = volume.is_some()
-            && self.reservations.admit(id, &target.volume, sharing == Sharing::Exclusive).await?;
         let dir = self.cluster().dir().to_owned();
         let record = Record {
             dir,
@@ -219,7 +214,6 @@ impl Service {
             uri,
             shape,
             export: export.identifying(),
-            reserved: is_reserved.then_some(id),
             nonce,
             since_micros: csnap_nbd_export::shell::age::now().0,
         };
@@ -233,24 +227,19 @@ impl Service {
     }
 
     /// Refuses unless an existing device is connected under the same name, and has not lost its volume.
-    async fn check_serves(&self, device: Device, record: &Record, remote: &Remote) -> anyhow::Result<()> {
+    fn check_serves(&self, device: Device, record: &Record, remote: &Remote) -> anyhow::Result<()> {
         let path = device.path();
         if record.uri != remote.uri() {
             fail!(Busy, "{} is already connected to {}; detach it first", path.display(), record.uri);
         }
-        let is_taken = match record.reserved {
-            Some(id) => !self.reservations.is_ours(id).await?,
-            None => false,
-        };
-        if is_taken || locked(&self.troubles).get(&record.nonce) == Some(&Trouble::GivenUp) {
+        if locked(&self.troubles).get(&record.nonce) == Some(&Trouble::GivenUp) {
             fail!(Busy, "{}: {GIVEN_UP}", path.display());
         }
         Ok(())
     }
 
     fn keep(self: &Arc<Self>, keeper: Keeper, record: &Record) {
-        let owner =
-            KeptByService { service: Arc::clone(self), record: record.clone(), runtime: Handle::current() };
+        let owner = KeptByService { service: Arc::clone(self), record: record.clone() };
         std::thread::spawn(move || keeper.stay(&owner));
     }
 
@@ -262,76 +251,30 @@ impl Service {
         spawn_blocking(move || connected::disconnect(device)).await??;
         locked(&self.troubles).remove(&record.nonce);
         info!("detached {target} from {}", path.display());
-        // Otherwise the sweep and the exporter do it later.
+        // Otherwise the exporter does it later.
         let _ = timeout(RELEASED_WITHIN, self.wait_until_released(&record)).await;
         Ok(())
     }
 
     async fn wait_until_released(&self, record: &Record) -> anyhow::Result<()> {
         let Target { volume, snapshot } = &record.target;
-        match record.reserved {
-            Some(id) => self.release_unless_attached(id).await?,
-            None if record
-                .uri
-                .parse()
-                .is_ok_and(|remote: Remote| remote.export != record.target.to_string()) =>
-            {
-                return Ok(());
-            }
-            None => {}
+        if record.uri.parse().is_ok_and(|remote: Remote| remote.export != record.target.to_string()) {
+            return Ok(());
         }
-        let is_ours = |by: &csnap::Attachment| by.node == self.reservations.node && by.snapshot == *snapshot;
+        let is_ours = |by: &csnap::Attachment| by.node == self.node && by.snapshot == *snapshot;
         while self.cluster().volume(volume).await?.attachments.iter().any(is_ours) {
             sleep(RELEASE_PAUSE).await;
         }
         Ok(())
-    }
-
-    /// On a task of its own, so that a caller's timeout does not end the turn while the request is still under way.
-    async fn release_unless_attached(&self, id: VolumeId) -> anyhow::Result<()> {
-        let (turn, reservations) = (self.turn(id).await, self.reservations.clone());
-        if self.devices()?.iter().any(|(_, record)| record.reserved == Some(id)) {
-            return Ok(());
-        }
-        let releasing = async move {
-            let _turn = turn;
-            reservations.release(id).await
-        };
-        Ok(tokio::spawn(releasing).await??)
-    }
-
-    async fn sweep(&self) -> Infallible {
-        loop {
-            let swept = async {
-                let volumes = self.cluster().volumes().await?;
-                let ours = volumes.iter().filter(|volume| {
-                    volume.labels.get(RESERVATION).is_some_and(|node| node == self.reservations.node.as_str())
-                });
-                for id in ours.filter_map(|volume| VolumeId::from_file_name(&volume.id)) {
-                    self.release_unless_attached(id).await?;
-                }
-                anyhow::Ok(())
-            };
-            sleep(if swept.await.is_ok() { SWEEP_EVERY } else { RETRY_PAUSE }).await;
-        }
     }
 }
 
 struct KeptByService {
     service: Arc<Service>,
     record: Record,
-    runtime: Handle,
 }
 
 impl Owner for KeptByService {
-    fn still_has_volume(&self) -> anyhow::Result<bool> {
-        let Some(id) = self.record.reserved else { return Ok(true) };
-        let (reservations, (answer, answered)) =
-            (self.service.reservations.clone(), std::sync::mpsc::channel());
-        self.runtime.spawn(async move { answer.send(reservations.is_ours(id).await) });
-        Ok(answered.recv().context("the service is stopping")??)
-    }
-
     fn report(&self, trouble: Option<Trouble>) {
         let (mut troubles, Record { target, nonce, .. }) = (locked(&self.service.troubles), &self.record);
         match trouble {

@@ -8,8 +8,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use csnap::internal::one_line;
-use csnap::internal::process::notice;
+use csnap_admin::one_line;
+use csnap_admin::process::notice;
 use futures_util::future::join_all;
 use rustix::process::{Signal, kill_process};
 use tokio::process::Command;

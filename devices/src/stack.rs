@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use csnap::internal::mounts::{self, Entry, unescape};
+use csnap_admin::mounts::{self, Entry, unescape};
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 use rustix::process::Pid;
 

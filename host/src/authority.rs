@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use csnap::internal::fail;
-use csnap::internal::installed::Installed;
+use csnap_admin::fail;
+use csnap_admin::installed::Installed;
 use csnap_proto::{Caller, Name, Principal, Role};
 use csnap_transport::certificate::{Certificate, Roots, new_key, public_key};
 use csnap_transport::issue::{Authority, Validity};

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use csnap::internal::{PoolName, fail};
+use csnap_admin::{PoolName, fail};
 use csnap_proto::Role;
 use csnap_transport::certificate::{Certificate, Roots, public_key};
 use csnap_transport::secret;

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
-use csnap::internal::fail;
+use csnap_admin::fail;
 use csnap_proto::{Caller, Name, Principal, Role};
 use csnap_transport::certificate::{Certificate, Roots};
 use csnap_transport::issue::{Authority, Issued, Validity, make_authority};

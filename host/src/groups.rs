@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use csnap::internal::stores::{self, Line, Stores, Survey};
-use csnap::internal::{PoolName, fail, group, store_orders};
+use csnap_admin::stores::{self, Line, Stores, Survey};
+use csnap_admin::{PoolName, fail, group, store_orders};
 use csnap_lockd::client::Lockds;
 use csnap_proto::Name;
 use csnap_proto::message::lock::{GroupRequest, ReplicaView, SpaceReply, SpaceRequest};

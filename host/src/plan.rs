@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use csnap::internal::fail;
+use csnap_admin::fail;
 use csnap_proto::{Name, Role};
 use serde::{Deserialize, Serialize};
 

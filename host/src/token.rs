@@ -6,8 +6,8 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use csnap::internal::fail;
-use csnap::internal::process::notice;
+use csnap_admin::fail;
+use csnap_admin::process::notice;
 use serde::{Deserialize, Serialize};
 
 use crate::core::host::Host;

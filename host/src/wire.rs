@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use csnap::Code;
-use csnap::internal::{PoolName, RepositorySummary, SharedRepository, code_of, one_line};
+use csnap::{RepositorySummary, SharedRepository};
+use csnap_admin::{PoolName, code_of, one_line};
 use csnap_proto::{Name, Role};
 use csnap_transport::Unreached;
 use csnap_transport::certificate::{Certificate, Roots};

@@ -317,6 +317,10 @@ impl fmt::Display for Target {
     }
 }
 
+/// Begins the name of a volume that is being moved between pools. It keeps its schedule, because it may get its name back. But that
+/// schedule neither runs nor prunes, and no pattern takes the volume on: it may be an incomplete copy, and its own name is not known.
+pub const TRANSIT_PREFIX: &str = "csnap-moving-";
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use csnap::internal::one_line;
+use csnap_admin::one_line;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 

@@ -4,9 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use csnap::internal::text::interval;
-use csnap::internal::{PoolName, fail};
 use csnap::{Cluster, HistoryEntry, Holds, Name, Retention, Schedule, StoredBackup, Target, Volume};
+use csnap_admin::text::interval;
+use csnap_admin::{PoolName, fail};
 use futures_util::future::join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use csnap::Code;
-use csnap::internal::{code_of, one_line};
+use csnap_admin::{code_of, one_line};
 use futures_util::{StreamExt, stream};
 use http_body_util::Full;
 use hyper::header::{CONTENT_TYPE, LOCATION};

@@ -1,8 +1,8 @@
 //! The data of the first page. `page/types.d.ts` describes it.
 
-use csnap::internal::PoolName;
-use csnap::internal::stores::word_for;
 use csnap::{Health, Node, Problem, Status};
+use csnap_admin::PoolName;
+use csnap_admin::stores::word_for;
 use serde_json::{Value, json};
 
 use crate::now_ms;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use csnap::internal::PoolName;
 use csnap::{Name, Volume};
+use csnap_admin::PoolName;
 use csnap_host::commands::traffic::{ByNode, Traffic};
 use serde::Serialize;
 use tokio::time::Instant;

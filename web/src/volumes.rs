@@ -4,8 +4,8 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use alphanumeric_sort::compare_str;
-use csnap::internal::PoolName;
 use csnap::{Labels, Volume};
+use csnap_admin::PoolName;
 use csnap_proto::message::label::RESERVED;
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -6,10 +6,10 @@ use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
-use csnap::internal::PoolName;
-use csnap::internal::installed::command_for;
 use csnap::observation::{Observation, Site};
 use csnap::{Cluster, Health, Name, PoolSpace, Schedule, Severity, Volume};
+use csnap_admin::PoolName;
+use csnap_admin::installed::command_for;
 use csnap_host::commands::traffic;
 use futures_util::StreamExt;
 use futures_util::future::join_all;

@@ -22,15 +22,7 @@ pub struct Process {
     pub started: u64,
 }
 
-/// Whether the server moves back to a node with a higher priority.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Failback {
-    /// Automatically after `failback_after_ms`, unless that node's last takeovers failed.
-    Auto,
-    /// Only by `csnap server move`.
-    Manual,
-}
+pub use csnap_control::node::Failback;
 
 /// Times that decide.
 #[derive(Clone, Copy, Debug)]

@@ -39,6 +39,8 @@ pub(crate) mod tests;
 
 pub use self::call::{Answer, Call, Entry, Guard, LeaseId, Put, Revision, Txn};
 pub use self::canary::{Broken, Canary};
-pub use self::config::{EtcdConfig, lease_ms};
+pub use csnap_control::node::EtcdConfig;
+
+pub use self::config::lease_ms;
 pub use self::keys::{Key, LockRecord, MemberRecord, ValueRecord};
 pub use self::session::{Input, LEASE_S_MIN, News, Output, Session};

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use csnap_exporter::Stall;
+use csnap_control::exporter::Stall;
 use csnap_proto::Name;
 use csnap_proto::message::local::ExporterTrouble;
 
 use super::{FENCED_CURE, Finding, Severity, down, warning};
-use crate::internal::Cure;
-use crate::internal::exporters::WAIT_SECONDS_MAX;
 use crate::observation::Observation;
+use csnap_admin::Cure;
+use csnap_admin::exporters::WAIT_SECONDS_MAX;
 
 const UNRESPONSIVE_CURE: &str =
     "its agent replaces a frozen exporter after 20 s; if this lasts, check that node's storage and load";

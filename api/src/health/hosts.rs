@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
+use csnap_control::store::Role;
 use csnap_proto::Name;
-use csnap_store::message::Role;
 
 use super::{Finding, Severity, warning};
-use crate::internal::{Cure, group, text};
 use crate::observation::Observation;
 use crate::status::{Node, NodeState};
 use crate::volume::Volume;
+use csnap_admin::{Cure, group, text};
 
 /// Clocks may differ by this much. They date snapshots and certificates.
 const CLOCK_SECONDS_MAX: i64 = 5;

@@ -3,8 +3,8 @@
 use csnap_proto::limits::{CONNECTIONS_MAX, SESSIONS_MAX};
 
 use super::{Finding, warning};
-use crate::internal::Cure;
 use crate::observation::Observation;
+use csnap_admin::Cure;
 
 /// The rest leaves time to act.
 const WARN_PERCENT: usize = 80;

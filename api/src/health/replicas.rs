@@ -1,12 +1,12 @@
 //! Judges the stores of a replicated pool.
 
+use csnap_control::store::{Replica, Role};
 use csnap_storage::replicated::protocol::REPLICAS_MAX;
-use csnap_store::message::{Replica, Role};
 
 use super::{FREE_BYTES_MIN, Finding, Severity, warning};
-use crate::internal::stores::{self, Survey};
-use crate::internal::{Cure, text};
 use crate::observation::Observation;
+use csnap_admin::stores::{self, Survey};
+use csnap_admin::{Cure, text};
 
 impl Observation {
     /// Without its stores, or on a read-only file system, nothing in a pool works. So the other checks leave out what follows from that.

@@ -15,10 +15,8 @@ pub(super) async fn apply(
     received: &Target,
     rule: Retention,
 ) -> anyhow::Result<Vec<Target>> {
-    if !rule.keeps_all() || session.has_labels().await? {
-        let SnapshotInfo { volume, epoch, .. } = session.snapshot(received).await?;
-        label::set(session, (volume, Some(epoch)), RECEIVED.to_owned(), Some(String::new())).await?;
-    }
+    let SnapshotInfo { volume, epoch, .. } = session.snapshot(received).await?;
+    label::set(session, (volume, Some(epoch)), RECEIVED.to_owned(), Some(String::new())).await?;
     if rule.keeps_all() {
         return Ok(Vec::new());
     }

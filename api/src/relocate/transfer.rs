@@ -9,11 +9,11 @@ use csnap_proto::{Epoch, Feature, RequestToken};
 use super::{Known, MARKER, Move, if_present};
 use crate::copy::{attach, release};
 use crate::create::VolumeOptions;
-use crate::internal::agents;
 use crate::session::{Session, live};
 use crate::staging::{Draft, Room, Shape, Writer};
 use crate::stream::Identity;
 use crate::{diff, sector, sparse};
+use csnap_admin::agents;
 
 /// One pass over the snapshots.
 struct Transfer<'a> {

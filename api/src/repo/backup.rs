@@ -79,39 +79,36 @@ impl Repository {
         pace: &Pace,
         scheduled: bool,
     ) -> anyhow::Result<BackedUp> {
-        let (has_labels, owner) = (session.has_labels().await?, base::owner_for(&self.name));
+        let owner = base::owner_for(&self.name);
         let ids: Vec<_> = group.iter().map(|snapshot| (snapshot.volume, snapshot.epoch)).collect();
         let (cluster, images) =
             (session.pool_toml().await?.id.to_string(), self.describe(session, group).await?);
         let record = Record { cluster, scheduled, images, ..Record::default() };
         // A schedule keeps its own snapshots until it gives up on them.
-        if has_labels && !scheduled {
+        if !scheduled {
             base::keep(session, &owner, &ids).await?;
         }
         let done = self.store(session, &record, pace).await;
         let done = done.with_context(|| format!("cannot back up {} to {}", group[0].target, self.name))?;
-        if has_labels {
-            for (volume, _) in &ids {
-                if label::of(session, (*volume, None)).await?.get(&self.key_of_last_id())
-                    < Some(&done.backup.id)
-                {
-                    label::set(session, (*volume, None), self.key_of_last_id(), Some(done.backup.id.clone()))
-                        .await?;
-                }
+        for (volume, _) in &ids {
+            if label::of(session, (*volume, None)).await?.get(&self.key_of_last_id()) < Some(&done.backup.id)
+            {
+                label::set(session, (*volume, None), self.key_of_last_id(), Some(done.backup.id.clone()))
+                    .await?;
             }
-            if scheduled {
-                base::keep_for_schedule(session, &self.name, &ids).await?;
-            } else {
-                base::keep(session, &owner, &ids).await?;
-            }
-            base::release_before(session, &owner, &ids).await?;
-            for SnapshotInfo { volume, created, .. } in group {
-                let key = format!("{}{}", state::LAST, self.name);
-                let last_ms =
-                    label::of(session, (*volume, None)).await?.get(&key).and_then(|text| text.parse().ok());
-                if scheduled || last_ms < Some(created.0) {
-                    label::set(session, (*volume, None), key, Some(created.0.to_string())).await?;
-                }
+        }
+        if scheduled {
+            base::keep_for_schedule(session, &self.name, &ids).await?;
+        } else {
+            base::keep(session, &owner, &ids).await?;
+        }
+        base::release_before(session, &owner, &ids).await?;
+        for SnapshotInfo { volume, created, .. } in group {
+            let key = format!("{}{}", state::LAST, self.name);
+            let last_ms =
+                label::of(session, (*volume, None)).await?.get(&key).and_then(|text| text.parse().ok());
+            if scheduled || last_ms < Some(created.0) {
+                label::set(session, (*volume, None), key, Some(created.0.to_string())).await?;
             }
         }
         Ok(done)
@@ -149,10 +146,8 @@ impl Repository {
 
     /// The images of a group and of its parents, in the order in which their volumes were created.
     async fn describe(&self, session: &mut Session, group: &[SnapshotInfo]) -> anyhow::Result<Vec<Image>> {
-        let schedules =
-            if session.has_policies().await { schedule::list(session).await? } else { Vec::new() };
+        let schedules = schedule::list(session).await?;
         let (usage, mut images, mut left) = (session.usage().await?, BTreeMap::new(), group.to_vec());
-        let has_labels = session.has_labels().await?;
         let kept =
             [base::kept(session, PENDING).await?, base::kept(session, &base::owner_for(&self.name)).await?]
                 .concat();
@@ -176,7 +171,7 @@ impl Repository {
             let mut beside = session.snapshots(Some(&volume.name)).await?;
             beside.retain(|other| kept.contains(&(other.volume, other.epoch)));
             let mut labels = label::of(session, (volume.id, None)).await?;
-            let follows = has_labels.then(|| labels.remove(&self.key_of_last_id()).unwrap_or_default());
+            let follows = Some(labels.remove(&self.key_of_last_id()).unwrap_or_default());
             labels.retain(|key, _| !key.starts_with(RESERVED));
             let properties = Properties {
                 thin: matches!(volume.head, Head::Thin { .. }),

@@ -13,8 +13,8 @@ use csnap_proto::{Name, Target, WallMillis};
 use super::handle::{Repository, target_of};
 use super::properties::local_ms;
 use crate::error::{Result, fail};
-use crate::internal::text::{self, system_time, utc};
 use crate::selector::Selector;
+use csnap_admin::text::{self, system_time, utc};
 
 /// A backup in a repository: one snapshot, or several that were taken together.
 #[derive(Clone, Debug)]

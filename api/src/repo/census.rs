@@ -29,8 +29,7 @@ pub(super) struct View {
 
 impl View {
     pub(super) async fn take(session: &mut Session) -> anyhow::Result<Self> {
-        let schedules =
-            if session.has_policies().await { schedule::list(session).await? } else { Vec::new() };
+        let schedules = schedule::list(session).await?;
         Ok(Self { schedules, volumes: session.volumes().await?, labels: label::list(session, false).await? })
     }
 
@@ -83,9 +82,7 @@ impl View {
         for (pattern, rule, options) in schedule::patterns(session).await? {
             census.patterns.push(to_value(StoredSchedule::new(pattern, rule, &options)?)?);
         }
-        if session.has_extended_policies().await? {
-            census.trash = trash::list(session).await?.iter().map(|entry| entry.volume.0).collect();
-        }
+        census.trash = trash::list(session).await?.iter().map(|entry| entry.volume.0).collect();
         // A clone may have taken such a volume's place, as one does when a claim of Kubernetes comes back from the trash.
         let lingering = self.volumes.iter().filter(|it| is_deleted(it) && !is_in_transit(&it.name));
         census.trash.extend(lingering.map(|volume| volume.id.0));
@@ -100,11 +97,7 @@ impl Repository {
         session: &mut Session,
     ) -> anyhow::Result<impl Fn(&mut Inventory) + Sync + use<>> {
         let mut census = View::take(session).await?.census(session, &self.name).await?;
-        let history = if session.has_policies().await {
-            self.cluster.clone().on_event(|_| {}).history().await?
-        } else {
-            Vec::new()
-        };
+        let history = self.cluster.clone().on_event(|_| {}).history().await?;
         census.moved = departures(&history);
         // Schedules have a short history of their own.
         let events = history.into_iter().filter(|event| !matches!(event.actor, Actor::Schedule));

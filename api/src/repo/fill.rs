@@ -24,12 +24,12 @@ use super::state::{OWN_SCHEDULE, RESTORED_UP_TO, WANTED};
 use crate::copy::PIECES_AT_ONCE;
 use crate::create::VolumeOptions;
 use crate::error::{Code, code_of};
-use crate::internal::text;
 use crate::session::Session;
 use crate::staging::{Draft, Room, Shape, Writer};
 use crate::stream::Identity;
 use crate::volume::Layout;
 use crate::{base, label};
+use csnap_admin::text;
 
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
 

@@ -7,10 +7,10 @@ use csnap_proto::message::label::DRAFT;
 use csnap_proto::{Name, WallMillis};
 
 use super::state::{Check, FAILURE, OWN_SCHEDULE, UPKEEP, WANTED};
-use crate::internal::Cure;
-use crate::internal::text::{self, system_time};
 use crate::schedule::Schedule;
 use crate::volume::Volume;
+use csnap_admin::Cure;
+use csnap_admin::text::{self, system_time};
 
 /// A backup is overdue after two intervals and this.
 const GRACE: Duration = Duration::from_secs(300);

@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
 use super::handle::Repository;
-use crate::internal::random::draw;
+use csnap_admin::random::draw;
 
 const RENEW_EVERY: Duration = Duration::from_secs(300);
 

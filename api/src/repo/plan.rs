@@ -11,7 +11,7 @@ use super::handle::target_of;
 use super::properties::{Properties, StoredSchedule, source_of};
 use crate::error::fail;
 use crate::event::Events;
-use crate::internal::text;
+use csnap_admin::text;
 
 /// One volume to restore.
 #[derive(Clone)]

@@ -10,8 +10,8 @@ use wildmatch::WildMatch;
 use super::handle::Repository;
 use super::plan::Chain;
 use super::properties::StoredSchedule;
-use crate::internal::text;
 use crate::schedule::{self, Schedule};
+use csnap_admin::text;
 
 impl Repository {
     /// Sets the patterns that a lost cluster had in the end.

@@ -17,9 +17,9 @@ use super::properties::{Properties, source_of, source_text};
 use crate::delete::DeleteOptions;
 use crate::diff;
 use crate::error::{Code, Error, Result, code_of, fail, unless_missing};
-use crate::internal::text;
 use crate::selector::SnapshotRange;
 use crate::session::live;
+use csnap_admin::text;
 
 /// The settings of [`Repository::restore`].
 #[derive(Clone, Debug, Default)]

@@ -3,7 +3,7 @@
 //!
 //! All progress is in the labels of the volumes and in the repository, so any node can continue another's work.
 //!
-//! Not part of the API: this is visible only because the `csnap` binary runs it beside the agent.
+//! This module is unstable. It is public only because the `csnap` binary runs it beside the agent.
 
 mod agenda;
 mod task;
@@ -28,10 +28,10 @@ use super::pace::Pace;
 use super::state::{FAILURE, PROGRESS, last_id_key};
 use crate::cluster::Cluster;
 use crate::error::{Code, code_of};
-use crate::internal::installed::HostSummary;
-use crate::internal::random::draw;
 use crate::label;
 use crate::session::Session;
+use csnap_admin::installed::HostSummary;
+use csnap_admin::random::draw;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -120,7 +120,6 @@ impl Runner {
 
     async fn watch(&mut self) -> anyhow::Result<Infallible> {
         let mut session = self.cluster.session().await?;
-        session.require_extended_policies().await?;
         let (repository, runner) = (self.name.clone(), self.id);
         let turn = |renews| PolicyRequest::BackupTurn { repository: repository.clone(), runner, renews };
         let mut unreached_since = None;

@@ -20,7 +20,7 @@ use super::handle::Repository;
 use crate::base::check_owner;
 use crate::cluster::Cluster;
 use crate::error::{Result, fail, unless_missing};
-use crate::internal::installed::Installed;
+use csnap_admin::installed::Installed;
 
 /// Where a repository is. It is displayed without secrets.
 #[derive(Clone, Debug, Serialize, Deserialize)]

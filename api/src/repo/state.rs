@@ -15,10 +15,10 @@ use super::census::View;
 use super::handle::{Repository, RepositoryCheck};
 use crate::cluster::Cluster;
 use crate::consent::{Consent, Loss};
-use crate::internal::text::{self, system_time};
 use crate::session::Session;
 use crate::volume::Volume;
 use crate::{base, label};
+use csnap_admin::text::{self, system_time};
 
 /// With a repository's name: when the newest snapshot that it has was taken, in milliseconds since 1970.
 pub(super) const LAST: &str = "csnap/backup/";

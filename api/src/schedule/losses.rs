@@ -11,9 +11,9 @@ use wildmatch::WildMatch;
 use super::{BackupPlan, Rule, Schedule, ScheduleOptions, Scope, list, patterns, pruned_by};
 use crate::cluster::Cluster;
 use crate::consent::Loss;
-use crate::internal::text::{self, system_time};
 use crate::session::Session;
 use crate::trash;
+use csnap_admin::text::{self, system_time};
 
 pub(super) type Settings = (Rule, ScheduleOptions);
 

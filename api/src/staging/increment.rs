@@ -18,11 +18,11 @@ use crate::cluster::Cluster;
 use crate::copy::{attach, differs, release, total, without};
 use crate::create::VolumeOptions;
 use crate::error::{Code, code_of, fail};
-use crate::internal::agents;
 use crate::resize::check_not_truncated;
 use crate::session::{Session, live, unexpected};
 use crate::stream::{Header, Identity};
 use crate::{diff, owner, sparse};
+use csnap_admin::agents;
 
 /// The process that wanted the volume asks again several times within this.
 const MAKE_WAY_FOR: Duration = Duration::from_millis(500);
@@ -78,7 +78,6 @@ impl Increment<'_> {
 
     /// Returns `false` if the volume has no branches, unless it may be overwritten `in_place`.
     async fn reserve(&self, session: &mut Session, in_place: bool) -> anyhow::Result<bool> {
-        self.cluster.check_unreserved(self.name()).await?;
         let (base, identity) = (self.base.clone(), self.identity);
         let begin = OperatorRequest::Staging(StagingRequest::Begin { base, identity, in_place });
         let mut reply = session.request(begin.clone()).await?;

@@ -16,10 +16,10 @@ use tokio::sync::Mutex;
 
 use crate::copy::{Before, attach, for_each_piece, put, release, total, without, zero};
 use crate::error::fail;
-use crate::internal::{pool, text};
 use crate::resize::resize_detached;
 use crate::session::{Session, live};
 use crate::sparse;
+use csnap_admin::{pool, text};
 
 /// The guests keep a twentieth of the pool within these bounds. The upper one is twice the level at which a server begins to empty the trash.
 const RESERVE_BYTES: (u64, u64) = (16 << 20, 2 << 30);

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use clap::Args;
 use csnap::Name;
-use csnap::internal::{hosts, lockds};
+use csnap_admin::{hosts, lockds};
 use csnap_lockd::client::Lockds;
 use csnap_transport::Address;
 

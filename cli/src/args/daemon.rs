@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use csnap::internal::hosts::Hosts;
+use csnap_admin::hosts::Hosts;
 
 #[derive(Debug, Args)]
 pub(crate) struct Daemon {

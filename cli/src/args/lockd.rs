@@ -103,7 +103,7 @@ impl std::str::FromStr for Whom {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
         if text.contains(':') {
-            return csnap::internal::hosts::address(text).map(Self::Address);
+            return csnap_admin::hosts::address(text).map(Self::Address);
         }
         // Sixteen hexadecimal digits could be a node's name; nobody has called one so.
         if let Ok(number) = text.parse() {

@@ -35,7 +35,7 @@ pub(crate) enum Action {
         /// Lockspace to migrate.
         name: Name,
         /// Client addresses of the destination group's lockds.
-        #[arg(long, required = true, value_delimiter = ',', value_name = "ADDR[,ADDR…]", value_parser = csnap::internal::hosts::socket_address)]
+        #[arg(long, required = true, value_delimiter = ',', value_name = "ADDR[,ADDR…]", value_parser = csnap_admin::hosts::socket_address)]
         to: Vec<SocketAddr>,
     },
     /// Abort a migration, unless the lockspace is already forwarded.

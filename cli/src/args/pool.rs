@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use csnap::Name;
-use csnap::internal::PoolName;
+use csnap_admin::PoolName;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Pool {

@@ -116,8 +116,5 @@ pub(crate) enum StoreAction {
 
 fn parse_replica(text: &str) -> Result<(Name, SocketAddr), String> {
     let (node, address) = text.split_once('=').ok_or("expected NODE=HOST:PORT, such as n4=10.0.0.4:7003")?;
-    Ok((
-        Name::new(node).map_err(|error| error.to_string())?,
-        csnap::internal::hosts::socket_address(address)?,
-    ))
+    Ok((Name::new(node).map_err(|error| error.to_string())?, csnap_admin::hosts::socket_address(address)?))
 }

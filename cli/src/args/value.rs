@@ -2,8 +2,8 @@
 
 use clap::builder::RangedI64ValueParser;
 use clap::{ValueEnum, value_parser};
-use csnap::internal::text;
 use csnap::{Selector, Target};
+use csnap_admin::text;
 use csnap_proto::message::policy::KEEP_MAX;
 use csnap_proto::quantity;
 

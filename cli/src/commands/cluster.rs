@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use csnap::internal::fail;
-use csnap::internal::text::{quoted, utc};
+use csnap_admin::fail;
+use csnap_admin::text::{quoted, utc};
 use csnap_host::commands::init::{self, Bundles};
 use csnap_host::commands::install::{self, Started};
 use csnap_host::commands::show::{self, Members, Row};

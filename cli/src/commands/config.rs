@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use csnap::internal::fail;
-use csnap::internal::hosts::Hosts;
+use csnap_admin::fail;
+use csnap_admin::hosts::Hosts;
 use csnap_host::machine::config::{check, read};
 use serde_json::json;
 

@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use csnap::internal::text::size;
 use csnap::{Cluster, HeldBy, Name, SnapshotSpace, Volume};
+use csnap_admin::text::size;
 use serde_json::{Value, json};
 
 use crate::output;

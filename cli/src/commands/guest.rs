@@ -6,8 +6,8 @@ use std::fmt::Write;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use csnap::internal::PoolName;
 use csnap::{Cluster, Sharing, Target};
+use csnap_admin::PoolName;
 use csnap_exporter::serial_number;
 use csnap_proto::limits::MULTI_BLOCK_BYTES;
 use csnap_proto::message::label::SECTOR_BYTES_DEFAULT;

@@ -3,8 +3,8 @@
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
-use csnap::internal::text::age;
 use csnap::{Health, LastBackup, LastVerification, Problem, Severity};
+use csnap_admin::text::age;
 use serde_json::{Value, json};
 
 use crate::output;

@@ -1,7 +1,7 @@
 //! `csnap history`
 
-use csnap::internal::text::utc;
 use csnap::{Actor, HistoryEntry};
+use csnap_admin::text::utc;
 use serde_json::{Value, json};
 
 use crate::output;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use csnap::internal::text::{exact_utc, size};
 use csnap::{Cluster, Name, Snapshot, Target};
+use csnap_admin::text::{exact_utc, size};
 use serde_json::json;
 
 use crate::output;

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use csnap::internal::fail;
-use csnap::internal::group::{self, Gathered, name};
+use csnap_admin::fail;
+use csnap_admin::group::{self, Gathered, name};
 use csnap_lockd::client::Lockds;
 use csnap_proto::message::lock::{GroupRequest, ReplicaNumber, ReplicaView};
 use csnap_transport::Address;

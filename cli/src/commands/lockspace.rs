@@ -7,9 +7,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use csnap::internal::fail;
-use csnap::internal::group;
-use csnap::internal::random::draw;
+use csnap_admin::fail;
+use csnap_admin::group;
+use csnap_admin::random::draw;
 use csnap_lockd::client::Lockds;
 use csnap_proto::limits::GROUP_ADDRESSES_MAX;
 use csnap_proto::message::lock::{SpaceReply, SpaceRequest, SpaceState, SpaceView, Way};

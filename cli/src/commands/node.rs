@@ -1,7 +1,7 @@
 //! `csnap node …`, `csnap server show` and `csnap server move`.
 
-use csnap::internal::fail;
 use csnap::{Cluster, Priority};
+use csnap_admin::fail;
 use serde_json::json;
 
 use super::status;

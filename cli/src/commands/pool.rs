@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use csnap::internal::pool;
-use csnap::internal::text::size;
 use csnap::{Cluster, PoolUpgrade};
+use csnap_admin::pool;
+use csnap_admin::text::size;
 use csnap_host::commands::pools;
 use csnap_storage::posix::probe::{Mount, Report, Row, Verdict};
 use serde_json::json;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use csnap::internal::fail;
-use csnap::internal::text::{exact_size, exact_utc, nbd_uri, size};
 use csnap::{
     BackedUp, Cluster, Location, Name, Pruned, Repository, RepositoryPolicy, RestoreAllOptions,
     RestoreOptions, Restored, Retention, Selector, StoredBackup, StoredSnapshot, Target,
 };
+use csnap_admin::fail;
+use csnap_admin::text::{exact_size, exact_utc, nbd_uri, size};
 use csnap_host::commands::repositories::share;
 use serde_json::{Value, json};
 
@@ -41,7 +41,7 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: Repo) -> anyhow:
                 .await?
                 .serve_until(&socket, async { stopped.await.unwrap_or(()) })
                 .await?;
-            let shutdown = csnap::internal::process::shutdown()?;
+            let shutdown = csnap_admin::process::shutdown()?;
             print(json, &json!({ "uri": uri }), &format!("serving {}\n", nbd_uri(&uri, "VOL@SNAP")))?;
             tokio::join!(serving, async {
                 shutdown.await;

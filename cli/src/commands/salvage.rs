@@ -4,7 +4,8 @@ use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use csnap::internal::{fail, pool, record_as_raw};
+use csnap::record_as_raw;
+use csnap_admin::{fail, pool};
 use csnap_server::salvage::{Image, Salvage};
 use csnap_storage::pool::PoolStorage;
 use csnap_storage::posix::PosixOptions;

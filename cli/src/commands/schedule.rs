@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use csnap::internal::fail;
-use csnap::internal::text::{names, utc};
 use csnap::{
     BackupPlan, Cluster, Consent, Loss, Name, Rule, RunningBackup, Schedule, ScheduleChange, ScheduleChanged,
     ScheduleOptions, Scope, TimeOfDay,
 };
+use csnap_admin::fail;
+use csnap_admin::text::{names, utc};
 use csnap_proto::message::policy::is_pattern;
 use serde_json::{Value, json};
 

@@ -3,8 +3,8 @@
 use std::io::IsTerminal;
 use std::path::Path;
 
-use csnap::internal::fail;
 use csnap::{Credentials, Location, S3Options};
+use csnap_admin::fail;
 use csnap_host::machine::config;
 
 use crate::args::repo::Access;

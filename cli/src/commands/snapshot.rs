@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use csnap::internal::fail;
-use csnap::internal::text::{exact_size, exact_utc, names, size};
 use csnap::{
     Cluster, Code, DeleteOptions, Labels, Selector, Snapshot, SnapshotDetails, SnapshotOptions, Target,
     Verdict, Verifier,
 };
+use csnap_admin::fail;
+use csnap_admin::text::{exact_size, exact_utc, names, size};
 use serde_json::{Value, json};
 
 use super::difference::Differences;

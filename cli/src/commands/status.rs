@@ -3,8 +3,8 @@
 use std::io::IsTerminal;
 use std::time::Duration;
 
-use csnap::internal::text::size;
 use csnap::{Agent, Cluster, Name, Node, NodeState, Server, Status, Volume};
+use csnap_admin::text::size;
 use csnap_proto::message::local::ClientReport;
 use serde_json::{Value, json};
 
@@ -130,7 +130,7 @@ pub(crate) fn summary(status: &Status) -> String {
         .daemons
         .stores
         .as_ref()
-        .map(|survey| format!("stores  {}\n", csnap::internal::stores::summary(survey)));
+        .map(|survey| format!("stores  {}\n", csnap_admin::stores::summary(survey)));
     let pool = match &status.pool {
         Some(pool) => {
             let free = pool.free_bytes.map_or("free space unknown".to_owned(), |bytes| size(bytes) + " free");

@@ -6,9 +6,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use csnap::Severity;
-use csnap::internal::fail;
-use csnap::internal::text::size;
-use csnap::observation::{Observation, Site, exporter_stats};
+use csnap::observation::{Observation, Site};
+use csnap_admin::exporters::exporter_stats;
+use csnap_admin::fail;
+use csnap_admin::text::size;
 use csnap_nbd_export::meter::Counts;
 use csnap_proto::{Name, Target};
 use futures_util::future::join_all;

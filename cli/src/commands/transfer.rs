@@ -6,10 +6,10 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 use anyhow::ensure;
-use csnap::internal::text::size;
 use csnap::{
     Backup, BackupOptions, Cluster, Name, ReceiveOptions, Selector, SendOptions, SnapshotRange, Target,
 };
+use csnap_admin::text::size;
 use serde_json::{Value, json};
 
 use crate::output;

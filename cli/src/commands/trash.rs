@@ -1,8 +1,8 @@
 //! `csnap trash …`
 
-use csnap::internal::fail;
-use csnap::internal::text::{exact_size, size, utc};
 use csnap::{Cluster, TrashEntry};
+use csnap_admin::fail;
+use csnap_admin::text::{exact_size, size, utc};
 use serde_json::{Value, json};
 
 use crate::{args, output};

@@ -5,11 +5,11 @@ use std::os::fd::AsFd;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use csnap::internal::text::{self, exact_size, size};
 use csnap::{
     Attachment, Cluster, Code, DeleteOptions, Deleted, Labels, Layout, Limits, Name, Selector, Source,
     Target, Volume, VolumeOptions,
 };
+use csnap_admin::text::{self, exact_size, size};
 use serde_json::{Value, json};
 
 use super::difference::Differences;
@@ -149,7 +149,7 @@ async fn create_unless_present(
         Some(Ok(present)) => (present, false),
         Some(Err(error)) if error.code() != Code::NotFound => return Err(error.into()),
         _ => match creating.await {
-            Err(error) if if_not_exists && csnap::internal::code_of(&error) == Code::Exists => {
+            Err(error) if if_not_exists && csnap_admin::code_of(&error) == Code::Exists => {
                 (cluster.volume(name).await?, false)
             }
             created => (created?, true),

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use csnap::internal::process;
+use csnap_admin::process;
 use csnap_web::Options;
 use serde_json::json;
 

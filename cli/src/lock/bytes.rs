@@ -1,13 +1,12 @@
 //! Bytes that people gave or will read: values, ids.
 
 use std::ffi::OsStr;
-use std::fmt::Write as _;
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use anyhow::Context;
-use csnap::internal::fail;
+use csnap_admin::fail;
 use csnap_proto::limits::VALUE_BLOCK_BYTES_MAX;
 use csnap_proto::message::lock::ValueChange;
 use serde_json::{Value, json};
@@ -17,26 +16,11 @@ use crate::args::lock::NewValue;
 /// Characters of a value that a line for people shows.
 const SHOWN_MAX: usize = 64;
 
-/// Two digits a byte.
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("a string takes everything");
-        text
-    })
-}
+pub(super) use ::hex::encode as hex;
 
 /// The bytes of a text as [`hex`] writes it.
 pub(super) fn unhex(text: &str) -> Option<Vec<u8>> {
-    let pairs = text.as_bytes().chunks(2);
-    let byte = |pair: &[u8]| match pair {
-        [high, low] => Some(digit(*high)? << 4 | digit(*low)?),
-        _ => None,
-    };
-    pairs.map(byte).collect()
-}
-
-fn digit(character: u8) -> Option<u8> {
-    char::from(character).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
+    ::hex::decode(text).ok()
 }
 
 /// On one line, in quotes, cut where it is long: for people, not for scripts.

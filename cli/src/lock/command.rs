@@ -44,7 +44,7 @@ impl Command {
         confirmed_at: Time,
     ) -> anyhow::Result<Self> {
         let (control, theirs) = UnixStream::pair()?;
-        let mut guard = std::process::Command::new(csnap::internal::binary::path()?);
+        let mut guard = std::process::Command::new(csnap_admin::binary::path()?);
         guard.args(["lock", "guard", "--lease-ms", &lease.as_millis().to_string()]);
         let wants_terminal = std::io::stdin().is_terminal();
         if wants_terminal {

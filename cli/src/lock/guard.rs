@@ -103,7 +103,7 @@ fn first_word(control: &OwnedFd) -> anyhow::Result<(Time, OwnedFd)> {
 
 /// The command, tied to this process.
 fn start(words: &[OsString], stdin: OwnedFd) -> anyhow::Result<Pid> {
-    let mut command = std::process::Command::new(csnap::internal::binary::path()?);
+    let mut command = std::process::Command::new(csnap_admin::binary::path()?);
     command.args(["lock", "exec", "--guard", &std::process::id().to_string(), "--"]).args(words);
     let child = command.stdin(Stdio::from(stdin)).spawn().context("cannot start the command")?;
     i32::try_from(child.id()).ok().and_then(Pid::from_raw).context("a process id")

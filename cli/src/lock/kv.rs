@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::bail;
 use csnap::Code;
-use csnap::internal::fail;
+use csnap_admin::fail;
 use csnap_proto::Revision;
 use csnap_proto::limits::KEY_VALUE_BYTES_MAX;
 use csnap_proto::message::lock::{Expect, KeyOp, KeyReply, KeyView, LockOp, LockReply};

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use csnap::internal::fail;
+use csnap_admin::fail;
 use csnap_proto::message::lock::{
     Flags, LockOp, LockReply, LockRow, LockView, Mode, ResourceView, ValueBlock, ValueChange,
 };

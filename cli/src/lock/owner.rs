@@ -10,7 +10,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use csnap::internal::random::draw;
+use csnap_admin::random::draw;
 use csnap_proto::message::lock::Owner;
 use csnap_proto::{OwnerId, Secret};
 use rustix::fs::{FlockOperation, flock};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use csnap::internal::lockds;
-use csnap::internal::random::draw;
+use csnap_admin::lockds;
+use csnap_admin::random::draw;
 use csnap_lockd::client::shell::{LockSession, now};
 use csnap_lockd::client::{ClientConfig, ClientEvent, Duty, Identity, LockClient, Lockds, Tenure};
 use csnap_proto::limits::{MEMBER_INFO_BYTES_MAX, NAME_BYTES_MAX};

@@ -56,7 +56,7 @@ async fn answer(mut stream: TcpStream, site: &Mutex<Site>, dir: &Path) -> anyhow
         match request.as_ref().map(|(method, path)| (method.as_str(), path.split('?').next())) {
             Some(("GET" | "HEAD", Some("/metrics"))) => match metrics::text(&*site.lock().await, dir).await {
                 Ok(text) => ("200 OK", text),
-                Err(error) => ("500 Internal Server Error", csnap::internal::one_line(&error)),
+                Err(error) => ("500 Internal Server Error", csnap_admin::one_line(&error)),
             },
             Some(_) => ("404 Not Found", "use GET /metrics\n".to_owned()),
             None => ("400 Bad Request", String::new()),

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use csnap::internal::PoolName;
-use csnap::internal::stores::{Survey, word_for};
 use csnap::observation::{LocalNode, Observation, Site};
 use csnap::{Health, Node};
+use csnap_admin::PoolName;
+use csnap_admin::stores::{Survey, word_for};
 use csnap_nbd_export::meter::Counts;
 use csnap_proto::Name;
 use csnap_store::message::Role;

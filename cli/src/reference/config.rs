@@ -15,18 +15,16 @@ use syn::{Attribute, Expr, ExprLit, Item, Lit, Type};
 use super::markdown::{paragraphs, sentence, table};
 
 /// The files that define the config structs and the enums of their values.
-const SOURCES: [&str; 6] = [
-    include_str!("../../../agent/src/config.rs"),
-    include_str!("../../../agent/src/core/io.rs"),
-    include_str!("../../../agent/src/etcd/config.rs"),
+const SOURCES: &[&str] = &[
+    include_str!("../../../control/src/node.rs"),
     include_str!("../../../lockd/src/shell/config.rs"),
-    include_str!("../../../store/src/shell/config.rs"),
+    include_str!("../../../control/src/store/config.rs"),
     include_str!("../../../transport/src/config.rs"),
 ];
 
 pub(super) fn sections() -> String {
     let parse = |source| syn::parse_file(source).expect("the source compiles").items;
-    let items: Vec<_> = SOURCES.into_iter().flat_map(parse).collect();
+    let items: Vec<_> = SOURCES.iter().copied().flat_map(parse).collect();
     let node = "node = 'n'\npool = '/'\nagent_sock = '/'\nstate = '/'\nnbd_unix = '/'";
     let sections = [
         section::<NodeConfig>(&items, "agent.toml", node),

@@ -5,10 +5,10 @@ mod scrub;
 
 use std::path::Path;
 
-use csnap::internal::fail;
-use csnap::internal::store_orders::{ORDER_WITHIN, add, order};
-use csnap::internal::stores::{Line, Stores, Survey, word_for};
-use csnap::internal::text::size;
+use csnap_admin::fail;
+use csnap_admin::store_orders::{ORDER_WITHIN, add, order};
+use csnap_admin::stores::{Line, Stores, Survey, word_for};
+use csnap_admin::text::size;
 use csnap_proto::Name;
 use csnap_store::message::{MemberView, Order, Response, Role};
 use serde_json::{Value, json};

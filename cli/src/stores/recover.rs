@@ -4,12 +4,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use csnap::internal::fail;
-use csnap::internal::hosts::Hosts;
-use csnap::internal::installed::Installed;
-use csnap::internal::lockds;
-use csnap::internal::stores::{Stores, Survey, files_under};
 use csnap::{Cluster, Consent, Loss};
+use csnap_admin::fail;
+use csnap_admin::hosts::Hosts;
+use csnap_admin::installed::Installed;
+use csnap_admin::lockds;
+use csnap_admin::stores::{Stores, Survey, files_under};
 use csnap_proto::Name;
 use csnap_store::disk::Remains;
 use csnap_store::message::{Role, View};

@@ -1,9 +1,9 @@
 //! `csnap store scrub`
 
-use csnap::internal::fail;
-use csnap::internal::scrub::{Scrub, scrub};
-use csnap::internal::stores::Survey;
-use csnap::internal::text::size;
+use csnap_admin::fail;
+use csnap_admin::scrub::{Scrub, scrub};
+use csnap_admin::stores::Survey;
+use csnap_admin::text::size;
 use serde_json::json;
 
 use crate::output;

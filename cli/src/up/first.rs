@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use csnap::internal::agents;
 use csnap::{Cluster, VolumeOptions};
+use csnap_admin::agents;
 use csnap_proto::message::local::ServerState;
 
 use super::layout::{Layout, NodeDir, first_volume};

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use csnap::internal::group::{self, Gathered};
+use csnap_admin::group::{self, Gathered};
 use csnap_lockd::client::Lockds;
 use csnap_proto::message::lock::{GroupRequest, ReplicaView};
 

@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use csnap::internal::hosts::Hosts;
-use csnap::internal::{pool, text};
+use csnap_admin::hosts::Hosts;
+use csnap_admin::{pool, text};
 use csnap_agent::NodeConfig;
 use csnap_lockd::client::Lockds;
 use csnap_lockd::shell::LockdConfig;

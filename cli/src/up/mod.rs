@@ -14,8 +14,8 @@ mod stores;
 use std::path::Path;
 
 use anyhow::Context;
-use csnap::internal::installed;
-use csnap::internal::{agents, pool};
+use csnap_admin::installed;
+use csnap_admin::{agents, pool};
 use csnap_host::machine::child::{EXPORTERS_WITHIN, Supervised, stop_all};
 use csnap_proto::message::local::ToAgent;
 use tokio::signal::unix::{SignalKind, signal};

@@ -1,81 +1,17 @@
-//! The exporter's control socket, beside the agent's, for root and the exporter's own user.
-//!
-//! A message is two lengths (32 bits, little-endian), that much JSON, and that many raw bytes. A descriptor may travel with the lengths.
-//! The two ends may be of different releases, so a new field needs a default, and none may change its meaning.
+//! Answers the exporter's [control socket](csnap_control::exporter).
 
-use std::io::{self};
-use std::os::fd::{BorrowedFd, OwnedFd};
-use std::path::{Path, PathBuf};
+pub(super) use csnap_control::exporter::{Line, Request, path};
 use std::time::Duration;
 
-use csnap_proto::{Name, VolumeId};
-use csnap_transport::descriptors;
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
-use tokio::net::{UnixListener, UnixStream};
+use tokio::io::AsyncReadExt;
+use tokio::net::UnixListener;
 use tokio::time::timeout;
 
 use super::vhost::DeviceSockets;
 use super::volumes::Volumes;
 
-/// The longest part of a message: the counters of some ten thousand exports.
-const PART_BYTES_MAX: usize = 64 << 20;
-
 /// Peers are served one at a time, so a silent one is dropped after this.
 const PEER_TIME_MAX: Duration = Duration::from_secs(1);
-
-/// The first message on a connection.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Request {
-    /// → [`ExporterStats`](super::ExporterStats).
-    Stats,
-    /// See [`super::longest_waits`].
-    LongestWaits,
-    /// See [`super::stalls`].
-    Stalls,
-    /// See [`super::handover`].
-    TakeOver,
-    /// See [`super::relabel`].
-    Relabel(Vec<(super::ExportId, Option<csnap_proto::Target>)>),
-    /// See [`super::opened_names`].
-    OpenedNames,
-    /// See [`vhost_user_socket`].
-    VhostUser { export: String, volumes: Vec<Name> },
-    /// See [`disown`].
-    Disown(Name, Option<VolumeId>),
-    /// See [`refused_guests`].
-    RefusedGuests,
-}
-
-/// Has the exporter give up a volume for its disconnected guests, and returns their descriptions.
-pub async fn disown(agent_sock: &Path, name: Name, volume: Option<VolumeId>) -> io::Result<Vec<String>> {
-    let mut line = Line::connect(agent_sock).await?;
-    line.send(&Request::Disown(name, volume)).await?;
-    line.receive().await
-}
-
-/// One line for each running guest that the exporter cannot give its disk.
-pub async fn refused_guests(agent_sock: &Path) -> io::Result<Vec<String>> {
-    let mut line = Line::connect(agent_sock).await?;
-    line.send(&Request::RefusedGuests).await?;
-    line.receive().await
-}
-
-/// Has the exporter of the node with this agent listen for vhost-user connections to an export, from now on. Returns the socket.
-/// `volumes` are all that exist or are in the trash: the sockets of others are removed, unless they are in use.
-///
-/// # Errors
-/// The exporter does not answer, or cannot make the socket.
-pub async fn vhost_user_socket(agent_sock: &Path, export: String, volumes: Vec<Name>) -> io::Result<PathBuf> {
-    let mut line = Line::connect(agent_sock).await?;
-    line.send(&Request::VhostUser { export, volumes }).await?;
-    line.receive::<Result<PathBuf, String>>().await?.map_err(io::Error::other)
-}
-
-pub(super) fn path(agent_sock: &Path) -> PathBuf {
-    agent_sock.with_extension("ctl")
-}
 
 /// Answers requests for the counters until a successor connects. Waits for ever without a listener.
 pub(super) async fn next_successor(
@@ -136,55 +72,5 @@ pub(super) async fn next_successor(
             }
             Ok(Err(_)) | Err(_) => {}
         }
-    }
-}
-
-/// One connection. It is of no use after a call was dropped halfway.
-#[derive(Debug)]
-pub(super) struct Line(UnixStream);
-
-impl Line {
-    pub(super) async fn connect(agent_sock: &Path) -> io::Result<Self> {
-        UnixStream::connect(path(agent_sock)).await.map(Self)
-    }
-
-    pub(super) async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
-        self.send_with(message, &[], None).await
-    }
-
-    pub(super) async fn send_with(
-        &mut self,
-        message: &impl Serialize,
-        raw: &[u8],
-        descriptor: Option<BorrowedFd<'_>>,
-    ) -> io::Result<()> {
-        let json = serde_json::to_vec(message)?;
-        let length = |part: &[u8]| u32::try_from(part.len()).map(u32::to_le_bytes).map_err(io::Error::other);
-        let bytes = [&length(&json)?[..], &length(raw)?, &json, raw].concat();
-        let send = || descriptors::send(&self.0, &bytes, descriptor.as_slice());
-        let sent = self.0.async_io(Interest::WRITABLE, send).await?;
-        self.0.write_all(&bytes[sent..]).await
-    }
-
-    pub(super) async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
-        Ok(self.receive_with().await?.0)
-    }
-
-    pub(super) async fn receive_with<T: DeserializeOwned>(
-        &mut self,
-    ) -> io::Result<(T, Vec<u8>, Option<OwnedFd>)> {
-        let mut lengths = [[0; 4]; 2];
-        let receive = || descriptors::receive(&self.0, lengths.as_flattened_mut());
-        let received = self.0.async_io(Interest::READABLE, receive).await?;
-        let (count, descriptor) = (received.bytes, received.descriptors.into_iter().next());
-        self.0.read_exact(&mut lengths.as_flattened_mut()[count..]).await?;
-        let lengths = lengths.map(|length| u32::from_le_bytes(length) as usize);
-        if lengths.iter().any(|length| *length > PART_BYTES_MAX) {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "a message is too long"));
-        }
-        let [mut json, mut raw] = lengths.map(|length| vec![0; length]);
-        self.0.read_exact(&mut json).await?;
-        self.0.read_exact(&mut raw).await?;
-        Ok((serde_json::from_slice(&json)?, raw, descriptor))
     }
 }

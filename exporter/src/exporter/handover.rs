@@ -333,7 +333,7 @@ pub(super) struct Offer {
 impl Offer {
     /// Asks the running exporter. Its guests wait from now on.
     pub(super) async fn receive(agent_sock: &Path) -> anyhow::Result<(Self, Sockets)> {
-        let names = super::opened_names(agent_sock).await.unwrap_or_default();
+        let names = csnap_control::exporter::opened_names(agent_sock).await.unwrap_or_default();
         let mut line = Line::connect(agent_sock).await.context("cannot reach the running exporter")?;
         line.send(&Request::TakeOver).await?;
         let (mut sockets, mut parcels) = (Sockets::default(), Vec::<Parcel>::new());

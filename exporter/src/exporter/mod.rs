@@ -54,14 +54,9 @@ use futures_util::future::LocalBoxFuture;
 use tokio::net::UnixListener;
 use tracing::{info, warn};
 
-pub use self::control::vhost_user_socket;
-#[doc(hidden)]
-pub use self::control::{disown, refused_guests};
 use self::guests::Guests;
 use self::handover::{Offer, Sockets};
-pub use self::stats::{
-    ExportId, ExportStats, ExporterStats, longest_waits, opened_names, relabel, stalls, stats,
-};
+use self::stats::ExportId;
 pub use self::vhost::serial_number;
 use self::vhost::{DeviceSockets, Devices};
 use self::visitor::Visitor;

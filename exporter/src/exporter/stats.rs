@@ -2,99 +2,18 @@
 //!
 //! The exporter hears of no rename and no delete. A reader of the counters looks the exports up, and tells it with [`relabel`].
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io;
-use std::path::Path;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use csnap_proto::{Epoch, Name, Target, VolumeId};
-use serde::{Deserialize, Serialize};
+use csnap_proto::Target;
 use tokio::time::Instant;
 
-use super::control::{Line, Request};
-use csnap_nbd_export::meter::{Counts, Meter};
+pub(super) use csnap_control::exporter::{ExportId, ExportStats, ExporterStats};
+use csnap_nbd_export::meter::Meter;
 use csnap_nbd_export::stall::Stall;
 
 /// Counters of detached exports that are kept; the newest stay.
 const DETACHED_MAX: usize = 256;
-
-/// What an exporter has counted since it started.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ExporterStats {
-    /// The version of its binary.
-    pub version: String,
-    /// Its exports, attached or not.
-    pub exports: Vec<ExportStats>,
-}
-
-/// What it has counted for one volume or snapshot.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ExportStats {
-    /// By its last known name.
-    pub target: Target,
-    /// Whether it is attached now.
-    pub is_attached: bool,
-    /// For each kind of request.
-    pub counts: Vec<Counts>,
-    /// How many seconds ago the storage last failed a request, and why.
-    pub last_failure: Option<(u64, String)>,
-}
-
-/// Asks the exporter of the node whose agent listens at `agent_sock`.
-///
-/// # Errors
-/// No exporter runs, or it is of an older release.
-pub async fn stats(agent_sock: &Path) -> io::Result<ExporterStats> {
-    let mut line = Line::connect(agent_sock).await?;
-    line.send(&Request::Stats).await?;
-    line.receive().await
-}
-
-/// Asks the same exporter for the exports that have unanswered requests, each with the age of its oldest request in seconds.
-///
-/// # Errors
-/// No exporter runs, or it is of an older release.
-pub async fn longest_waits(agent_sock: &Path) -> io::Result<Vec<(Target, u64)>> {
-    let mut line = Line::connect(agent_sock).await?;
-    line.send(&Request::LongestWaits).await?;
-    line.receive().await
-}
-
-/// Asks the same exporter for the exports whose requests get no answer for a known reason.
-///
-/// # Errors
-/// No exporter runs, or it is of an older release.
-pub async fn stalls(agent_sock: &Path) -> io::Result<Vec<(Target, Stall)>> {
-    let mut line = Line::connect(agent_sock).await?;
-    line.send(&Request::Stalls).await?;
-    line.receive().await
-}
-
-/// A volume, or one of its snapshots.
-pub type ExportId = (VolumeId, Option<Epoch>);
-
-/// Tells the same exporter the new names of exports, or `None` for deleted ones. Returns all exports that it then has counters for.
-///
-/// # Errors
-/// No exporter runs, or it is of an older release.
-pub async fn relabel(
-    agent_sock: &Path,
-    changes: Vec<(ExportId, Option<Target>)>,
-) -> io::Result<Vec<(ExportId, Target)>> {
-    let mut line = Line::connect(agent_sock).await?;
-    line.send(&Request::Relabel(changes)).await?;
-    line.receive().await
-}
-
-/// Asks the same exporter for the names by which its clients have opened the attached volumes, whatever those are called now.
-///
-/// # Errors
-/// No exporter runs, or it is of an older release.
-pub async fn opened_names(agent_sock: &Path) -> io::Result<BTreeMap<ExportId, BTreeSet<Name>>> {
-    let mut line = Line::connect(agent_sock).await?;
-    line.send(&Request::OpenedNames).await?;
-    line.receive::<Vec<_>>().await.map(BTreeMap::from_iter)
-}
 
 /// The counters of one export.
 #[derive(Debug, Default)]

@@ -5,9 +5,9 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use csnap::internal::installed::Installed;
-use csnap::internal::process::notice;
-use csnap::internal::{fail, pool};
+use csnap_admin::installed::Installed;
+use csnap_admin::process::notice;
+use csnap_admin::{fail, pool};
 
 use crate::bundle::{FORMAT, Shared};
 use crate::ca::{self, AUTHORITY_DAYS};

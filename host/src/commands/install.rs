@@ -6,11 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap::internal::hosts::Hosts;
-use csnap::internal::installed::Installed;
-use csnap::internal::process::notice;
-use csnap::internal::stores::{self, Stores};
-use csnap::internal::{fail, group, lockds, pool};
+use csnap_admin::hosts::Hosts;
+use csnap_admin::installed::Installed;
+use csnap_admin::process::notice;
+use csnap_admin::stores::{self, Stores};
+use csnap_admin::{fail, group, lockds, pool};
 use csnap_agent::NodeConfig;
 use csnap_lockd::client::Lockds;
 use csnap_proto::message::lock::ReplicaView;

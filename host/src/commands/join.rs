@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use anyhow::Context;
-use csnap::internal::installed::Installed;
-use csnap::internal::process::notice;
-use csnap::internal::{PoolName, agents, fail, one_line};
 use csnap::{Cluster, Consent};
+use csnap_admin::installed::Installed;
+use csnap_admin::process::notice;
+use csnap_admin::{PoolName, agents, fail, one_line};
 use csnap_proto::{Name, Role};
 use csnap_transport::certificate::{Roots, new_key, public_key};
 use serde::{Deserialize, Serialize};

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap::internal::installed::Installed;
-use csnap::internal::process::notice;
-use csnap::internal::{fail, lockds};
 use csnap::{Cluster, Consent, Loss, ServerState};
+use csnap_admin::installed::Installed;
+use csnap_admin::process::notice;
+use csnap_admin::{fail, lockds};
 use csnap_proto::Name;
 use csnap_transport::Tls;
 use serde::de::DeserializeOwned;

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap::internal::process::notice;
-use csnap::internal::random::draw;
-use csnap::internal::{PoolName, fail, one_line, scrub};
 use csnap::{Cluster, Consent};
+use csnap_admin::process::notice;
+use csnap_admin::random::draw;
+use csnap_admin::{PoolName, fail, one_line, scrub};
 use csnap_proto::Name;
 use csnap_transport::certificate::Roots;
 
@@ -21,7 +21,7 @@ use crate::core::service::Service;
 use crate::machine::address;
 use crate::token::{self, Token};
 use crate::wire::Request;
-use crate::{authority, ca, groups, plan};
+use crate::{authority, ca, groups};
 
 /// An agent reports its dead server to the next one at once, and again every 0.5 s.
 const REPORTS_WITHIN: Duration = Duration::from_secs(2);
@@ -185,20 +185,4 @@ async fn take_authority(local: &Local, dir: &Path) -> anyhow::Result<()> {
     let dir = dir.canonicalize().with_context(|| format!("cannot read {}", dir.display()))?;
     local.ask_own::<()>(&Request::TakeAuthority { dir, is_install: false }).await?;
     local.wait_while(|_| false, None).await.map(drop)
-}
-
-/// Gives a cluster from an earlier release its record, if the authority's directory is in the current one. Does nothing elsewhere than
-/// on an installed host.
-pub async fn create_record_if_missing(dir: &Path) -> anyhow::Result<()> {
-    let Some(local) = Local::new(dir).ok().filter(|local| !local.layout.record_file().exists()) else {
-        return Ok(());
-    };
-    let Ok(found) = plan::find(dir) else { return local.record().map(drop) };
-    take_authority(&local, &found).await?;
-    notice(format_args!(
-        "created the member record; {} has the authority, in {}",
-        local.node,
-        found.display()
-    ));
-    Ok(())
 }

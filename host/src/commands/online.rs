@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use csnap::Cluster;
-use csnap::internal::installed::Installed;
-use csnap::internal::process::notice;
-use csnap::internal::{agents, one_line};
+use csnap_admin::installed::Installed;
+use csnap_admin::process::notice;
+use csnap_admin::{agents, one_line};
 use csnap_proto::message::local::ToAgent;
 use futures_util::future::join_all;
 use tokio::process::Command;

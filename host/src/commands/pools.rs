@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use anyhow::Context;
-use csnap::internal::process::notice;
-use csnap::internal::stores::Survey;
-use csnap::internal::{PoolName, code_of, fail, one_line, pool};
 use csnap::{Cluster, Code, Consent, Loss, Status};
+use csnap_admin::process::notice;
+use csnap_admin::stores::Survey;
+use csnap_admin::{PoolName, code_of, fail, one_line, pool};
 use csnap_proto::Name;
 use futures_util::future::join_all;
 use serde::Serialize;
@@ -108,7 +108,7 @@ pub async fn remove(dir: &Path, name: PoolName, consent: Consent) -> anyhow::Res
 
 /// Needs neither root nor the host daemon.
 pub async fn list(dir: &Path) -> Vec<Row> {
-    let record = csnap::internal::installed::Installed::running_in(dir)
+    let record = csnap_admin::installed::Installed::running_in(dir)
         .and_then(|node| files::read_json::<Record>(&node.record_file()));
     let pools = Cluster::new(dir).pools();
     let statuses = join_all(pools.iter().map(|pool| Box::pin(pool.status()))).await;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use csnap::internal::process::notice;
 use csnap::{Cluster, Severity};
+use csnap_admin::process::notice;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use csnap::Cluster;
-use csnap::internal::one_line;
+use csnap_admin::one_line;
 use csnap_proto::Name;
 use futures_util::future::join_all;
 use serde::Serialize;

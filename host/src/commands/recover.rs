@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use csnap::internal::process::notice;
-use csnap::internal::{PoolName, fail};
 use csnap::{Cluster, Consent, Loss};
+use csnap_admin::process::notice;
+use csnap_admin::{PoolName, fail};
 use csnap_proto::Name;
 use serde::Serialize;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use csnap::internal::PoolName;
+use csnap_admin::PoolName;
 use csnap_proto::{Name, Role};
 use futures_util::future::join_all;
 use serde::Serialize;

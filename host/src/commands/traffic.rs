@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use csnap::Cluster;
-use csnap::internal::agents::{self, AgentSocket};
+use csnap_admin::agents::{self, AgentSocket};
 use csnap_proto::Name;
 use futures_util::future::join_all;
 

@@ -7,15 +7,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use csnap::internal::stores::{Survey, is_overfilled};
-use csnap::internal::{PoolName, fail};
 use csnap::{Cluster, Status};
+use csnap_admin::stores::{Survey, is_overfilled};
+use csnap_admin::{PoolName, fail};
 use csnap_proto::Name;
 use csnap_store::message::Role;
 use tokio::time::{Instant, sleep};
 
 use super::local::{LOOK_EVERY, Local, patiently};
-use super::members;
 use crate::core::record::{Member, Record, State};
 use crate::core::service::{Service, daemon_of};
 use crate::groups;
@@ -59,7 +58,6 @@ pub async fn run(
     dir: &Path,
     mut on_restart: impl FnMut(&Name, &str) -> anyhow::Result<()>,
 ) -> anyhow::Result<String> {
-    members::create_record_if_missing(dir).await?;
     let (local, mut restarted) = (Local::new(dir)?, Vec::<Process>::new());
     // Retried as one, because an interrupted run may have begun a restart that ends a process in between.
     let look = async |restarted: Option<&Process>| {
@@ -145,7 +143,7 @@ async fn whole(cluster: &Cluster, record: &Record, restarted: Option<&Process>) 
         stores.outage().is_some()
             || stores.members().iter().any(|one| matches!(one.role, Role::Away | Role::Resyncing))
     }) {
-        format!("a replica is down or behind: {}", csnap::internal::stores::summary(stores))
+        format!("a replica is down or behind: {}", csnap_admin::stores::summary(stores))
     } else if let Some(full) = stores.iter().flat_map(Survey::members).find(|one| is_overfilled(one)) {
         format!("the disk of {}'s replica is full, so no other replica can restart", full.node)
     } else if status.pool.is_none() {

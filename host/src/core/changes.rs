@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use csnap::internal::{PoolName, fail};
+use csnap_admin::{PoolName, fail};
 use csnap_proto::Name;
 use csnap_transport::certificate::Certificate;
 use serde::{Deserialize, Serialize};

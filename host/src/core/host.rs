@@ -19,7 +19,7 @@ pub struct Host {
 impl Host {
     /// Whether this machine can listen at the address.
     pub fn is_this_machine(&self) -> bool {
-        csnap::internal::hosts::socket_address(&self.at(0))
+        csnap_admin::hosts::socket_address(&self.at(0))
             .is_ok_and(|address| std::net::TcpListener::bind(address).is_ok())
     }
 

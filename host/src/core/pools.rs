@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use csnap::internal::{PoolName, fail};
+use csnap_admin::{PoolName, fail};
 use csnap_proto::Name;
 
 use super::record::{Duty, Phase, Pool, Record, State, VOTERS};

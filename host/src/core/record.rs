@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use csnap::internal::{PoolName, fail};
+use csnap_admin::{PoolName, fail};
 use csnap_proto::{Name, Role};
 use csnap_transport::certificate::Certificate;
 use serde::{Deserialize, Serialize};

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use csnap::internal::{PoolName, fail};
+use csnap_admin::{PoolName, fail};
 use csnap_proto::Name;
 
 use super::record::{Duty, Member, Record, Recovery, State};

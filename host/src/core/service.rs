@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use csnap::internal::PoolName;
+use csnap_admin::PoolName;
 use serde::{Deserialize, Serialize};
 
 /// A service of which some hosts run a part. It is stored as the name of its daemon.

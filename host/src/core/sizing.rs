@@ -2,7 +2,7 @@
 //!
 //! The number of lockds is kept odd: an even one survives no more losses than the one below it, and has more hosts that can fail.
 
-use csnap::internal::{PoolName, fail};
+use csnap_admin::{PoolName, fail};
 use csnap_proto::Name;
 
 use super::pools::in_the_way;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use csnap::Cluster;
-use csnap::internal::{PoolName, code_of, fail, one_line};
+use csnap_admin::{PoolName, code_of, fail, one_line};
 use csnap_proto::{Name, Role};
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};

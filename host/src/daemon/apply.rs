@@ -6,8 +6,8 @@ use std::convert::Infallible;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use csnap::internal::PoolName;
-use csnap::internal::installed::Installed;
+use csnap_admin::PoolName;
+use csnap_admin::installed::Installed;
 
 use super::state::{Daemon, TICK};
 use super::{certificates, duties, leave, pools, recover};

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
-use csnap::internal::fail;
+use csnap_admin::fail;
 use csnap_proto::{Name, Role};
 use futures_util::future::join_all;
 

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use csnap::internal::{PoolName, binary, one_line};
+use csnap_admin::{PoolName, binary, one_line};
 use csnap_proto::Name;
 use tokio::process::Command;
 use tokio::time::timeout;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use csnap::internal::{PoolName, fail};
+use csnap_admin::{PoolName, fail};
 use csnap_proto::Role;
 use csnap_transport::certificate::{new_key, public_key};
 

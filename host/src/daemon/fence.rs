@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap::internal::{PoolName, code_of, fail, one_line};
 use csnap::{Cluster, Code, Owner, Reason, Volume};
+use csnap_admin::{PoolName, code_of, fail, one_line};
 use csnap_proto::Name;
 use futures_util::future::{join, join_all};
 use tokio::time::{Instant, sleep, timeout_at};

@@ -6,8 +6,8 @@ use std::convert::Infallible;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use csnap::internal::Cure;
-use csnap::internal::installed::HostSummary;
+use csnap_admin::Cure;
+use csnap_admin::installed::HostSummary;
 use csnap_proto::{Name, Role};
 use csnap_transport::certificate::{Certificate, Roots};
 use futures_util::StreamExt;

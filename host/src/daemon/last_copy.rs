@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use csnap::Code;
-use csnap::internal::{PoolName, code_of, one_line, scrub};
+use csnap_admin::{PoolName, code_of, one_line, scrub};
 use csnap_proto::Name;
 use tokio::time::{Instant, sleep};
 

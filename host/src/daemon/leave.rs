@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use csnap::internal::{agents, fail};
+use csnap_admin::{agents, fail};
 use csnap_transport::certificate::Certificate;
 
 use super::duties;

@@ -30,7 +30,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap::internal::{binary, process};
+use csnap_admin::{binary, process};
 use tokio::task::LocalSet;
 use tokio::time::timeout;
 

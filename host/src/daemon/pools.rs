@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use csnap::internal::{PoolName, fail};
+use csnap_admin::{PoolName, fail};
 use csnap_storage::pool::is_directory;
 
 use super::leave;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use csnap::internal::{PoolName, binary, fail};
+use csnap_admin::{PoolName, binary, fail};
 use csnap_proto::Role;
 use futures_util::future::join_all;
 use tokio::process::Command;

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use csnap::Cluster;
-use csnap::internal::{Cure, RepositorySummary, text};
+use csnap::RepositorySummary;
+use csnap_admin::{Cure, text};
 use csnap_proto::Name;
 
 use super::state::Daemon;

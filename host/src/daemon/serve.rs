@@ -6,8 +6,8 @@ use std::rc::Rc;
 
 use anyhow::Context;
 use csnap::Cluster;
-use csnap::internal::installed::Installed;
-use csnap::internal::{binary, fail};
+use csnap_admin::installed::Installed;
+use csnap_admin::{binary, fail};
 use csnap_proto::Role;
 use csnap_transport::{Hall, Place};
 use serde_json::{Value, to_value};

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use csnap::internal::installed::Installed;
-use csnap::internal::{PoolName, binary, fail, lockds, one_line};
+use csnap_admin::installed::Installed;
+use csnap_admin::{PoolName, binary, fail, lockds, one_line};
 use csnap_proto::Name;
 use csnap_transport::Tls;
 use csnap_transport::certificate::Certificate;

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use csnap::internal::process::notice;
-use csnap::internal::{fail, hosts};
+use csnap_admin::process::notice;
+use csnap_admin::{fail, hosts};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use csnap::internal::PoolName;
-use csnap::internal::installed::Installed;
+use csnap_admin::PoolName;
+use csnap_admin::installed::Installed;
 use csnap_proto::Name;
 use serde::{Deserialize, Serialize};
 

@@ -6,10 +6,10 @@ use std::path::Path;
 
 use anyhow::Context;
 use csnap::Code;
-use csnap::internal::fail;
-use csnap::internal::hosts::Hosts;
-use csnap::internal::pool;
-use csnap::internal::process::notice;
+use csnap_admin::fail;
+use csnap_admin::hosts::Hosts;
+use csnap_admin::pool;
+use csnap_admin::process::notice;
 use csnap_agent::NodeConfig;
 use csnap_agent::config::FenceConfig;
 use csnap_exporter::LocalAccess;
@@ -45,7 +45,7 @@ pub fn check(file: &Path) -> anyhow::Result<&'static str> {
         () if is_lockd => check_lockd(&text, file),
         () => check_agent(&text, file),
     });
-    checked.map_err(|error| csnap::Error::new(Code::Invalid, csnap::internal::one_line(&error)).into())
+    checked.map_err(|error| csnap::Error::new(Code::Invalid, csnap_admin::one_line(&error)).into())
 }
 
 /// A small text file, with the line ends of Unix.

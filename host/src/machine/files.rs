@@ -5,8 +5,8 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use csnap::internal::PoolName;
-use csnap::internal::installed::{Installed, POOLS};
+use csnap_admin::PoolName;
+use csnap_admin::installed::{Installed, POOLS};
 use csnap_proto::{Name, Role};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -7,8 +7,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use csnap::internal::fail;
-use csnap::internal::installed::Installed;
+use csnap_admin::fail;
+use csnap_admin::installed::Installed;
 use csnap_storage::posix::{PosixOptions, PosixStorage, probe};
 use csnap_store::disk::{follows_recovery, term_of};
 use csnap_store::state::PRIVATE;

@@ -6,8 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use csnap::internal::installed::Installed;
-use csnap::internal::{PoolName, agents, binary, fail};
+use csnap_admin::installed::Installed;
+use csnap_admin::{PoolName, agents, binary, fail};
 use csnap_proto::message::local::ToAgent;
 use csnap_transport::Account;
 use rustix::process::{Pid, Signal, kill_process};

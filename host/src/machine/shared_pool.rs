@@ -4,8 +4,8 @@ use std::path::Path;
 
 use anyhow::Context;
 use csnap::Code;
-use csnap::internal::installed::Installed;
-use csnap::internal::{code_of, fail, pool};
+use csnap_admin::installed::Installed;
+use csnap_admin::{code_of, fail, pool};
 use csnap_server::term::names;
 use csnap_storage::Storage;
 use csnap_storage::pool::is_directory;

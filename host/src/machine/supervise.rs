@@ -10,9 +10,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap::internal::installed::Installed;
-use csnap::internal::text::quoted;
-use csnap::internal::{PoolName, agents, binary, fail, lockds, process};
+use csnap_admin::installed::Installed;
+use csnap_admin::text::quoted;
+use csnap_admin::{PoolName, agents, binary, fail, lockds, process};
 use csnap_proto::message::local::ToAgent;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -119,7 +119,7 @@ pub(crate) async fn start(root: &Path) -> anyhow::Result<String> {
 
 fn store_address(text: &str, file: &Path) -> anyhow::Result<std::net::SocketAddr> {
     Ok(csnap_store::shell::StoreConfig::parse(
-        &csnap::internal::hosts::Hosts::default().resolve_in(text, file)?,
+        &csnap_admin::hosts::Hosts::default().resolve_in(text, file)?,
         file,
     )?
     .address())

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
-use csnap::internal::process::notice;
+use csnap_admin::process::notice;
 
 /// Most messages that are remembered as told; then all may be told again.
 const TOLD_MAX: usize = 256;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use csnap::internal::agents::ANSWER_WITHIN;
-use csnap_exporter::{longest_waits, relabel, stats};
+use csnap_admin::agents::ANSWER_WITHIN;
+use csnap_control::exporter::{longest_waits, relabel, stats};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 

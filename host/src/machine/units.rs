@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use csnap::internal::binary;
+use csnap_admin::binary;
 use tokio::process::Command;
 
 use super::files::{self, PUBLIC, write_unless_present};

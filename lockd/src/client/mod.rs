@@ -43,8 +43,6 @@ pub mod election;
 #[cfg(feature = "shell")]
 pub mod elector;
 mod interface;
-#[cfg(feature = "shell")]
-mod lockds;
 mod pending;
 #[cfg(feature = "shell")]
 pub mod shell;
@@ -54,9 +52,9 @@ mod tests;
 
 pub use self::core::{GAVE_UP, LockClient};
 pub use self::interface::{ClientConfig, ClientEvent, ClientInput, ClientOutput, Identity};
-#[cfg(feature = "shell")]
-pub use self::lockds::Lockds;
 pub use self::pending::{PENDING_MAX, Ticket};
 pub use self::tenure::{Duty, Tenure};
 #[cfg(feature = "shell")]
-pub use crate::shell::greeting::{GREETING_BYTES, encode as greeting};
+pub use csnap_control::lockd::Lockds;
+#[cfg(feature = "shell")]
+pub use csnap_control::lockd::greeting::{GREETING_BYTES, encode as greeting};

@@ -10,7 +10,6 @@ mod calls;
 mod config;
 mod connection;
 mod door;
-pub(crate) mod greeting;
 #[cfg(test)]
 mod group_tests;
 mod hello;
@@ -27,6 +26,7 @@ mod tests;
 #[cfg(test)]
 mod tls_tests;
 
+use csnap_control::lockd::greeting;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::SocketAddr;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use csnap::internal::mounts::{self, Entry};
+use csnap_admin::mounts::{self, Entry};
 use tokio::process::Command;
 
 use crate::error::{Result, fail, io};

@@ -67,7 +67,7 @@ impl Driver {
 }
 
 fn is_name(text: &str) -> bool {
-    text.parse::<csnap::internal::PoolName>().is_ok()
+    text.parse::<csnap_admin::PoolName>().is_ok()
 }
 
 impl<T: Message> Message for Option<T> {

@@ -54,7 +54,6 @@ impl Driver {
         if let Some(user) = volume.writers().chain(readers).find(|user| user.is_present) {
             fail!(FailedPrecondition, "{name} is attached on node {}", user.node);
         }
-        self.cluster.check_unreserved(name).await?;
         if self.cluster.holds().await?.contains_key(&live(name)) {
             fail!(FailedPrecondition, "{name} is held; see csnap volume show {name}");
         }

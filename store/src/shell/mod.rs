@@ -110,8 +110,13 @@ async fn open(config: &StoreConfig, free_bytes_min: u64) -> anyhow::Result<Opene
             _ => {}
         }
         let storage = PosixStorage::open(&config.dir, PosixOptions::default())?;
-        let (disk, recovered) =
-            Disk::open(storage.clone(), &config.node, getrandom::u64()?.max(1), config.sizes()).await?;
+        let (disk, recovered) = Disk::open(
+            storage.clone(),
+            &config.node,
+            getrandom::u64()?.max(1),
+            crate::shell::config::sizes(&config),
+        )
+        .await?;
         ensure!(
             recovered.free_bytes >= free_bytes_min,
             "the disk is full; the replica returns once {} MiB are free",
@@ -137,7 +142,7 @@ async fn open(config: &StoreConfig, free_bytes_min: u64) -> anyhow::Result<Opene
             address: config.address(),
             replicas: config.replicas.clone(),
             quorum: config.quorum(),
-            sizes: config.sizes(),
+            sizes: crate::shell::config::sizes(&config),
             pid: std::process::id(),
             dir: config.dir.display().to_string(),
             seed: getrandom::u64()?,

@@ -26,7 +26,13 @@ impl Recovery {
         let storage = PosixStorage::open(&config.dir, PosixOptions::default())?;
         let until = Instant::now() + LOCK_WITHIN;
         let opened = loop {
-            match Box::pin(Survivor::open(storage.clone(), &config.node, config.sizes())).await {
+            match Box::pin(Survivor::open(
+                storage.clone(),
+                &config.node,
+                crate::shell::config::sizes(&config),
+            ))
+            .await
+            {
                 Err(DiskError::InUse) if Instant::now() < until => sleep(TICK).await,
                 opened => break opened,
             }

@@ -5,8 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::tracked::Tracked;
 
-/// The directory of a replica's own files. No name of the pool may hide it.
-pub const PRIVATE: &str = ".replica";
+pub use csnap_control::store::PRIVATE;
 
 /// Keeps the state small enough for memory, and for one message.
 const PATH_BYTES_MAX: usize = 200;

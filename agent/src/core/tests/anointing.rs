@@ -189,7 +189,7 @@ fn a_server_that_dies_while_lockd_is_away_is_replaced_when_lockd_is_back() {
     world.run(Duration::from_millis(300));
     world.kill_server(0);
     world.run(Duration::from_secs(1));
-    assert_eq!(world.serving(), []);
+    assert!(world.serving().is_empty());
     world.start_lockd();
     world.run_until(LEASE * 2, "a successor", |world| world.serving().len() == 1);
 }
@@ -200,7 +200,7 @@ fn an_agent_that_restarts_takes_its_session_up_and_gives_the_lock_of_its_dead_se
     let session = world.nodes[0].saved.as_ref().expect("saved").session;
     world.kill_agent(0);
     world.run(Duration::from_millis(20));
-    assert_eq!(world.serving(), [], "the server goes with its agent");
+    assert!(world.serving().is_empty(), "the server goes with its agent");
     world.start_agent(0);
     let took = world.run_until(LEASE, "a successor", |world| world.serving().len() == 1);
     assert!(took < LEASE / 5, "nobody waits for the lease: {took:?}");

@@ -1,6 +1,6 @@
 use std::collections::BTreeSet;
 
-use csnap::internal::PoolName;
+use csnap_admin::PoolName;
 use csnap_proto::Name;
 
 use super::changes::{Change, redeem};

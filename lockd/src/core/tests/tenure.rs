@@ -195,7 +195,7 @@ fn too_late(pairs: u64, new_tenure: fn(Duration, Time) -> Tenure) -> Vec<u64> {
 
 #[test]
 fn a_holder_has_stopped_before_its_lease_is_ended() {
-    assert_eq!(too_late(5_000, Tenure::new), []);
+    assert!(too_late(5_000, Tenure::new).is_empty());
 }
 
 #[cfg(feature = "canary")]

@@ -15,9 +15,7 @@ use crate::state::{PolicyRecord, Record, Volume};
 
 const PATTERNS_MAX: usize = 64;
 
-/// Begins the name of a volume that is being moved between pools. It keeps its schedule, because it may get its name back. But that
-/// schedule neither runs nor prunes, and no pattern takes the volume on: it may be an incomplete copy, and its own name is not known.
-pub const TRANSIT_PREFIX: &str = "csnap-moving-";
+pub use csnap_proto::TRANSIT_PREFIX;
 
 pub(super) fn is_transit(name: &Name) -> bool {
     name.as_str().starts_with(TRANSIT_PREFIX)

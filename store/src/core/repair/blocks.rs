@@ -318,7 +318,7 @@ impl Repair {
         else {
             return;
         };
-        let Some(piece) = piece.filter(|piece| piece.answers(&repair.bytes)) else {
+        let Some(piece) = piece.filter(|piece| crate::message::answers(piece, &repair.bytes)) else {
             repair.ask_at = repair.ask_at.min(turn.ticks() + 1);
             // A replica that is catching up from this leader's journal can soon repair the block. Standing back would stop it.
             let needed = repair.at_least;

@@ -14,7 +14,7 @@ mod resync;
 mod scrub;
 
 use self::blocks::Repairer;
-pub(super) use self::piece::{are_blocks, runs_of};
+pub(super) use self::piece::runs_of;
 pub(super) use self::resume::{copy_again, copy_journal_again, drop_overtaken_resync};
 use self::resync::Resync;
 use self::scrub::Scrubber;

@@ -239,7 +239,8 @@ impl Repair {
     ) {
         let Some(Resync { copying: Some(copying), ask_at, .. }) = &mut self.resync else { return };
         let Some((file, bytes)) = copying.asked.remove(&id) else { return };
-        let piece = piece.filter(|piece| group == copying.state.group && piece.answers(&bytes));
+        let piece =
+            piece.filter(|piece| group == copying.state.group && crate::message::answers(piece, &bytes));
         let rest = piece.as_ref().map_or(bytes.start, |piece| piece.bytes.end)..bytes.end;
         if !rest.is_empty() {
             copying.left.push_front((file, rest));

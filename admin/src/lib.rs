@@ -1,14 +1,18 @@
 //! Finds a cluster's daemons and its pool, and talks to them.
 //!
-//! Not part of the API: this is visible only because the `csnap` binary also starts and administers those daemons.
+//! The crate `csnap` is built on this one, and re-exports its errors. Programs should use `csnap`.
+
+#![allow(missing_docs, reason = "an inner crate")]
 
 pub mod agents;
 pub mod binary;
+pub mod consent;
 mod cure;
 pub mod devices;
 mod diagnosis;
+pub mod error;
 pub mod exporters;
-pub(crate) mod file_system;
+pub mod file_system;
 pub mod group;
 pub mod hosts;
 pub mod installed;
@@ -17,9 +21,7 @@ pub mod pool;
 mod pool_name;
 pub mod process;
 pub mod random;
-pub mod reservation;
 pub mod scrub;
-pub mod scrubber;
 pub mod store_orders;
 pub mod stores;
 pub mod text;
@@ -28,6 +30,4 @@ pub use csnap_storage::posix::mounts;
 
 pub use self::cure::Cure;
 pub use self::pool_name::PoolName;
-pub use crate::backup::record_as_raw;
-pub use crate::error::{code_of, fail, one_line};
-pub use crate::repo::sharing::{RepositorySummary, SharedRepository};
+pub use crate::error::{Code, Error, Reason, Result, code_of, fail, one_line};

@@ -4,10 +4,10 @@ use std::fmt;
 use std::io::ErrorKind;
 
 use csnap_client::{OperatorError, RequestError};
+use csnap_pool::term::PoolError;
 use csnap_proto::NameError;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::owner::Obstacle;
-use csnap_server::term::PoolError;
 use csnap_storage::StorageError;
 
 use crate::consent::Loss;
@@ -44,7 +44,7 @@ pub enum Code {
     Damaged,
     /// Anything else.
     Failed,
-    /// The operation would cause the [`Error::losses`], and has no [`Consent`](crate::Consent).
+    /// The operation would cause the [`Error::losses`], and has no [`Consent`](crate::consent::Consent).
     NeedsConsent,
 }
 
@@ -76,7 +76,7 @@ impl Code {
 pub enum Reason {
     /// The server says that the volume or snapshot does not exist. A missing file or pool has the same code, but not this reason.
     Absent,
-    /// The volume belongs to a guest. See [`Volume::owners`](crate::Volume::owners).
+    /// The volume belongs to a guest. See `Volume::owners`.
     Owned,
     /// A tool has the volume attached.
     Attached,
@@ -84,7 +84,7 @@ pub enum Reason {
     SharedUse,
     /// The storage refuses this process for good, because its node was lost. Only a new process can use the pool.
     Fenced,
-    /// The operation was a [dry run](crate::Consent::DryRun), and found no other reason to fail.
+    /// The operation was a [dry run](crate::consent::Consent::DryRun), and found no other reason to fail.
     DryRun,
 }
 
@@ -103,27 +103,32 @@ impl Error {
         Self { code, message: message.into(), reason: None, losses: Vec::new() }
     }
 
-    pub(crate) fn needs_consent(message: String, losses: Vec<Loss>) -> Self {
+    #[doc(hidden)]
+    pub fn needs_consent(message: String, losses: Vec<Loss>) -> Self {
         Self { losses, ..Self::new(Code::NeedsConsent, message) }
     }
 
-    pub(crate) fn with_losses(self, losses: Vec<Loss>) -> Self {
+    #[doc(hidden)]
+    pub fn with_losses(self, losses: Vec<Loss>) -> Self {
         Self { losses, ..self }
     }
 
-    pub(crate) fn dry_run(losses: Vec<Loss>) -> Self {
+    #[doc(hidden)]
+    pub fn dry_run(losses: Vec<Loss>) -> Self {
         let message = "nothing was changed, because this is a dry run";
         Self { reason: Some(Reason::DryRun), ..Self::needs_consent(message.to_owned(), losses) }
     }
 
-    pub(crate) fn no_such_snapshot(name: impl std::fmt::Display) -> Self {
+    #[doc(hidden)]
+    pub fn no_such_snapshot(name: impl std::fmt::Display) -> Self {
         Self {
             reason: Some(Reason::Absent),
             ..Self::new(Code::NotFound, format!("{name} does not exist; see csnap snapshot list"))
         }
     }
 
-    pub(crate) fn refused(refusal: Refusal, obstacle: Option<Obstacle>) -> Self {
+    #[doc(hidden)]
+    pub fn refused(refusal: Refusal, obstacle: Option<Obstacle>) -> Self {
         let reason = match obstacle {
             Some(Obstacle::Owned) => Some(Reason::Owned),
             Some(Obstacle::SharedUse) => Some(Reason::SharedUse),
@@ -204,7 +209,7 @@ pub fn code_of(error: &anyhow::Error) -> Code {
     error.chain().find_map(code_of_cause).unwrap_or(Code::Failed)
 }
 
-pub(crate) fn reason_of(error: &anyhow::Error) -> Option<Reason> {
+pub fn reason_of(error: &anyhow::Error) -> Option<Reason> {
     error
         .chain()
         .find_map(reason_of_cause)
@@ -281,10 +286,7 @@ fn code_of_cause(cause: &(dyn std::error::Error + 'static)) -> Option<Code> {
 }
 
 /// `None` in place of a [`Code::NotFound`] error, if `may_be_missing`.
-pub(crate) fn unless_missing<T>(
-    result: anyhow::Result<T>,
-    may_be_missing: bool,
-) -> anyhow::Result<Option<T>> {
+pub fn unless_missing<T>(result: anyhow::Result<T>, may_be_missing: bool) -> anyhow::Result<Option<T>> {
     match result {
         Err(error) if may_be_missing && code_of(&error) == Code::NotFound => Ok(None),
         result => result.map(Some),

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use csnap_pool::check::served_by;
+use csnap_pool::term::{Pool, PoolError, PoolToml, create_pool, names, open_pool};
+use csnap_proto::PoolId;
 use csnap_proto::message::local::{FromAgent, ToAgent};
-use csnap_proto::{Feature, PoolId};
-use csnap_server::check::served_by;
-use csnap_server::term::{Pool, PoolError, PoolToml, create_pool, names, open_pool};
 use csnap_storage::pool::{Location, PoolStorage, is_directory};
 use csnap_storage::posix::probe::{self, Report, Verdict};
 use csnap_storage::posix::{Backend, PosixOptions, directory};
@@ -25,7 +25,7 @@ const SECTOR_BYTES: u64 = 512;
 
 /// Opens the pool at `path`, past the page cache if it says that hosts share it.
 pub async fn open(path: &Path) -> anyhow::Result<Pool<PoolStorage>> {
-    let opened = csnap_server::shell::open_any_pool(path, Backend::Auto).await;
+    let opened = csnap_pool::open_any_pool(path, Backend::Auto).await;
     opened.with_context(|| format!("pool {}", path.display()))
 }
 
@@ -51,7 +51,7 @@ pub fn contains(pool: &Path, file: &Path) -> anyhow::Result<bool> {
 }
 
 fn is_replica(path: &Path) -> bool {
-    is_directory(path) && directory::exists(&path.join(csnap_store::state::PRIVATE))
+    is_directory(path) && directory::exists(&path.join(csnap_control::store::PRIVATE))
 }
 
 /// Opens the storage at `path` for a new pool. A directory is created, closed to other users.
@@ -192,22 +192,13 @@ pub async fn path_of(agent: &Path) -> anyhow::Result<PathBuf> {
     }
 }
 
-/// Fails unless the pool of this agent's node has [`Feature::Policies`].
-pub async fn require_policies(agent: &Path) -> anyhow::Result<()> {
-    ensure!(
-        open(&path_of(agent).await?).await?.toml.features.has(Feature::Policies),
-        "the pool lacks the feature \"policies\"; run csnap pool upgrade"
-    );
-    Ok(())
-}
-
 /// The smallest valid size of a volume that holds `length` bytes.
-pub(crate) fn size_for(shared: bool, length: u64) -> u64 {
+pub fn size_for(shared: bool, length: u64) -> u64 {
     if shared { length.next_multiple_of(SECTOR_BYTES) } else { length }
 }
 
 /// Hosts that share a pool read and write past their page caches, whole sectors.
-pub(crate) fn check_size(shared: bool, size_bytes: u64) -> anyhow::Result<()> {
+pub fn check_size(shared: bool, size_bytes: u64) -> anyhow::Result<()> {
     if shared && !size_bytes.is_multiple_of(SECTOR_BYTES) {
         let next = size_bytes.next_multiple_of(SECTOR_BYTES);
         fail!(

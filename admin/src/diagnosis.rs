@@ -1,6 +1,6 @@
 //! Why a replica or the whole group is not well, and the cure that fits.
 
-use csnap_store::message::{Condition, MemberView, OF_ANOTHER_POOL, Role};
+use csnap_control::store::{Condition, MemberView, OF_ANOTHER_POOL, Role};
 
 use super::stores::{Contact, Survey};
 use super::{Cure, text};
@@ -8,10 +8,10 @@ use super::{Cure, text};
 const WIPE: &str = "stop its store, remove everything in its directory, including .replica, and start it";
 
 /// What is wrong with one replica.
-pub(crate) struct Diagnosis {
+pub struct Diagnosis {
     /// What there is to say besides its state.
-    pub(crate) detail: Option<String>,
-    pub(crate) cure: Cure,
+    pub detail: Option<String>,
+    pub cure: Cure,
 }
 
 /// Why a replica takes no part.
@@ -43,12 +43,12 @@ impl Survey {
         if let Contact::Answers(condition) = self.contact(member) { Some(condition) } else { None }
     }
 
-    pub(crate) fn answers(&self, member: &MemberView) -> bool {
+    pub fn answers(&self, member: &MemberView) -> bool {
         matches!(self.contact(member), Contact::Answers(_) | Contact::Refuses(_))
     }
 
     /// Whether nothing listens at the store's address.
-    pub(crate) fn is_stopped_or_hung(&self, member: &MemberView) -> bool {
+    pub fn is_stopped_or_hung(&self, member: &MemberView) -> bool {
         matches!(self.contact(member), Contact::Down | Contact::Silent)
     }
 
@@ -112,7 +112,7 @@ impl Survey {
     }
 
     /// What ends an outage. `recover` is the command of last resort.
-    pub(crate) fn outage_cure(&self, recover: &str) -> Cure {
+    pub fn outage_cure(&self, recover: &str) -> Cure {
         let down = self.names_where(|member| matches!(self.contact(member), Contact::Down));
         let is_lacking = |member| {
             self.is_incomplete(member) || self.condition(member).is_some_and(|own| own.reason().is_some())
@@ -149,7 +149,7 @@ impl Survey {
     }
 
     /// `None` for a replica that is well.
-    pub(crate) fn diagnose(&self, member: &MemberView) -> Option<Diagnosis> {
+    pub fn diagnose(&self, member: &MemberView) -> Option<Diagnosis> {
         let replica = member.replica.as_ref();
         let failure = replica.and_then(|replica| replica.failure.as_deref());
         let or_remove = |advice: &str| match self.leader() {

@@ -145,7 +145,7 @@ impl HostSummary {
     }
 
     /// `None` unless `dir` has the sockets of a member of a cluster.
-    pub(crate) fn read(dir: &Path) -> Option<Self> {
+    pub fn read(dir: &Path) -> Option<Self> {
         const STALE_AFTER: Duration = Duration::from_secs(15);
         let file = Installed::running_in(dir).filter(|node| node.record_file().exists())?.summary_file();
         let summary = Self::load(&file);

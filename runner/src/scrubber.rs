@@ -9,17 +9,17 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
+use csnap_pool::check::{Scrubbed, scrub_slice};
+use csnap_pool::term::open_pool;
 use csnap_proto::VolumeId;
-use csnap_server::check::{Scrubbed, scrub_slice};
-use csnap_server::term::open_pool;
 use csnap_storage::pool::{PoolStorage, is_directory};
 use csnap_storage::posix::PosixOptions;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::{error, info};
 
-use super::{agents, pool};
-use crate::{Cluster, Layout};
+use csnap::{Cluster, Layout};
+use csnap_admin::{agents, pool};
 
 /// From the beginning of one scrub to that of the next. A node's first scrub begins after half of this.
 const EVERY_SECONDS: u64 = 30 * 86_400;

@@ -1,5 +1,8 @@
 //! The way to the lockds: where they are, how we prove who we are, and which cluster is ours.
 
+pub mod greeting;
+pub mod socket;
+
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
@@ -13,8 +16,8 @@ use csnap_proto::{Caller, ClusterId};
 use csnap_transport::{Address, Stream, Tls, Unreached};
 use tracing::{info, warn};
 
-use crate::shell::greeting::{check_cluster, exchange, greet_any_lockd};
-use crate::shell::socket::dial;
+use self::greeting::{check_cluster, exchange, greet_any_lockd};
+use self::socket::dial;
 
 /// An address that did not greet by then is passed over for the next: lockds are a local network apart, and one that is
 /// frozen still takes connections.

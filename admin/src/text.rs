@@ -74,7 +74,7 @@ pub fn quoted(text: &str) -> String {
     if is_plain && !text.is_empty() { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
-pub(crate) fn system_time(time: WallMillis) -> SystemTime {
+pub fn system_time(time: WallMillis) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_millis(time.0)
 }
 

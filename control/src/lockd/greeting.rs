@@ -60,10 +60,7 @@ fn check_magic(bytes: &[u8]) -> Result<(), String> {
 }
 
 /// What a client may talk to, from what both said.
-pub(crate) fn check_cluster(
-    heard: Option<ClusterId>,
-    known: Option<ClusterId>,
-) -> Result<ClusterId, Unreached> {
+pub fn check_cluster(heard: Option<ClusterId>, known: Option<ClusterId>) -> Result<ClusterId, Unreached> {
     match (heard, known) {
         (None, _) => Err(Unreached::Away("it belongs to no cluster yet".into())),
         (Some(theirs), Some(ours)) if theirs != ours => Err(Unreached::Refused(format!(
@@ -74,7 +71,7 @@ pub(crate) fn check_cluster(
 }
 
 /// Greets a client.
-pub(super) async fn greet_client(stream: &mut Stream, own: Option<ClusterId>) -> Result<(), String> {
+pub async fn greet_client(stream: &mut Stream, own: Option<ClusterId>) -> Result<(), String> {
     match (exchange(stream, own).await?, own) {
         (Some(theirs), Some(ours)) if theirs != ours => {
             Err(format!("it belongs to cluster {theirs}, but this lockd belongs to cluster {ours}"))
@@ -84,23 +81,17 @@ pub(super) async fn greet_client(stream: &mut Stream, own: Option<ClusterId>) ->
 }
 
 /// Greets a lockd, and learns its cluster; `known` is ours, if we know it.
-pub(crate) async fn greet_lockd(
-    stream: &mut Stream,
-    known: Option<ClusterId>,
-) -> Result<ClusterId, Unreached> {
+pub async fn greet_lockd(stream: &mut Stream, known: Option<ClusterId>) -> Result<ClusterId, Unreached> {
     check_cluster(exchange(stream, known).await?, known)
 }
 
 /// Greets a lockd that may belong to no cluster yet.
-pub(crate) async fn greet_any_lockd(stream: &mut Stream, known: Option<ClusterId>) -> Result<(), Unreached> {
+pub async fn greet_any_lockd(stream: &mut Stream, known: Option<ClusterId>) -> Result<(), Unreached> {
     let heard = exchange(stream, known).await?;
     heard.map_or(Ok(()), |_| check_cluster(heard, known).map(drop))
 }
 
-pub(crate) async fn exchange(
-    stream: &mut Stream,
-    own: Option<ClusterId>,
-) -> Result<Option<ClusterId>, Unreached> {
+pub async fn exchange(stream: &mut Stream, own: Option<ClusterId>) -> Result<Option<ClusterId>, Unreached> {
     stream.write_all(&encode(own)).await?;
     stream.flush().await?;
     let mut bytes = [0; GREETING_BYTES];

@@ -3,18 +3,17 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use csnap_exporter::{ExportStats, longest_waits};
+use csnap_control::exporter::{ExportStats, ExporterStats, longest_waits, stats};
 use csnap_proto::message::local::{ExporterTrouble, ToAgent};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::agents::{self, ANSWER_WITHIN};
-use crate::observation::exporter_stats;
 
 /// A guest's request counts as hung after this long. A failover takes less, and a Linux guest's own timeout is 30 s.
-pub(crate) const WAIT_SECONDS_MAX: u64 = 20;
+pub const WAIT_SECONDS_MAX: u64 = 20;
 
 /// A request that the storage failed is reported for this long.
-pub(crate) const FAILURE_SECONDS: u64 = 900;
+pub const FAILURE_SECONDS: u64 = 900;
 
 /// Within these limits, the pause is 100 times as long as reading the counters took. There may be thousands of exports.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
@@ -42,9 +41,13 @@ async fn trouble(agent: &Path) -> Option<ExporterTrouble> {
 
 /// An exporter of an older release stays fenced, and reports that only in the text of a failure.
 /// The storage's fence lasts as long as the process, and the server's only as long as the attachment.
-pub(crate) fn is_fenced(export: &ExportStats) -> bool {
+pub fn is_fenced(export: &ExportStats) -> bool {
     export.last_failure.as_ref().is_some_and(|(seconds, why)| {
         why.contains("process was fenced")
             || why.contains("its node was fenced") && export.is_attached && *seconds < FAILURE_SECONDS
     })
+}
+
+pub async fn exporter_stats(agent: &Path) -> Option<ExporterStats> {
+    timeout(ANSWER_WITHIN, stats(agent)).await.ok()?.ok()
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use csnap_lockd::client::Lockds;
+use csnap_control::lockd::Lockds;
 use csnap_proto::frame::FrameDecoder;
 use csnap_proto::message::lock::{
     FromLockd, GroupReply, GroupRequest, GroupView, ReplicaNumber, ReplicaView, SpaceReply, SpaceRequest,
@@ -59,7 +59,7 @@ pub async fn gather(lockds: &Lockds) -> Gathered {
 }
 
 /// `None` if no lockd answers.
-pub(crate) async fn gather_any(lockds: &Lockds) -> Option<Gathered> {
+pub async fn gather_any(lockds: &Lockds) -> Option<Gathered> {
     Some(gather(lockds).await).filter(|gathered| !gathered.views.is_empty())
 }
 

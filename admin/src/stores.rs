@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use csnap_control::store::StoreConfig;
+use csnap_control::store::{Condition, MemberView, OF_ANOTHER_POOL, Order, Response, Role, Upkeep, View};
 use csnap_proto::Name;
 use csnap_storage::pool::Location;
 use csnap_storage::replicated::protocol::{OF_SEVERAL_POOLS, Party, REPLICAS_MAX, most_named};
 use csnap_storage::replicated::wire::{self, FRAME_BYTES_MAX, Reader, Writer};
 use csnap_storage::replicated::{self, Address};
-use csnap_store::message::{Condition, MemberView, OF_ANOTHER_POOL, Order, Response, Role, Upkeep, View};
-use csnap_store::shell::StoreConfig;
 use csnap_transport::{Tls, TlsConfig, Unreached};
 use futures_util::future::join_all;
 use serde::Deserialize;

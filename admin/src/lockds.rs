@@ -9,8 +9,8 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use csnap_agent::NodeConfig;
-use csnap_lockd::client::Lockds;
+use csnap_control::lockd::Lockds;
+use csnap_control::node::NodeConfig;
 use csnap_transport::{Address, SOCKET_PATH_BYTES_MAX, Tls, TlsConfig, Unreached, config_file, listener};
 use serde::Deserialize;
 
@@ -33,7 +33,7 @@ pub fn find(dir: &Path, given: &[Address]) -> anyhow::Result<Lockds> {
 }
 
 /// As [`find`], with the addresses of `$CSNAP_LOCKD`.
-pub(crate) fn from_environment(dir: &Path) -> anyhow::Result<Lockds> {
+pub fn from_environment(dir: &Path) -> anyhow::Result<Lockds> {
     let text = std::env::var("CSNAP_LOCKD").unwrap_or_default();
     find(dir, &text.split(',').map(hosts::address).collect::<Result<Vec<_>, _>>().unwrap_or_default())
 }
@@ -65,7 +65,7 @@ fn addresses(dir: &Path, given: &[Address]) -> anyhow::Result<Vec<Address>> {
 }
 
 /// The certificate that the environment names; or else the operator's of an installed node, if this user may read its key.
-pub(crate) fn own_certificate(dir: &Path) -> anyhow::Result<Option<Tls>> {
+pub fn own_certificate(dir: &Path) -> anyhow::Result<Option<Tls>> {
     match std::env::var_os(TLS_VARIABLE).map(PathBuf::from) {
         Some(path) => {
             load_tls(&path).map(Some).with_context(|| format!("{} ({TLS_VARIABLE})", path.display()))
@@ -109,7 +109,7 @@ pub fn unreachable(lockds: &Lockds, why: &Unreached) -> anyhow::Error {
 }
 
 /// Where the daemons that belong to `dir` may have their files: in it, below it, and in an installed node's configuration directory.
-pub(crate) fn config_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub fn config_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(dir)
         .with_context(|| format!("cannot read {}: run csnap up there, or pass --lockd", dir.display()))?;
     let mut dirs: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::bail;
+use csnap_control::store::{Order, Response};
 use csnap_proto::Name;
-use csnap_store::message::{Order, Response};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::stores::{Line, Stores, Survey, look_at};

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use csnap_proto::{Name, Target};
 
 use crate::error::{Error, Result};
-use crate::internal::text;
+use crate::text;
 
 /// An error message names this many losses. [`Error::losses`] has all of them.
 const NAMED_MAX: usize = 10;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap_proto::{Target, VolumeId};
+use csnap_proto::{MULTI, SHARED, Target, VolumeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -14,9 +14,7 @@ use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep};
 
 use super::agents;
-use crate::device::Device;
 use crate::error::{Code, Error, fail};
-use crate::node::Sharing;
 
 pub const SOCKET: &str = "devices.sock";
 
@@ -54,10 +52,7 @@ pub async fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> anyhow::
     ask_on(connect(&socket(dir).unwrap_or_else(|| dir.join(SOCKET))).await?, request).await
 }
 
-pub(crate) async fn ask_on<T: DeserializeOwned>(
-    mut stream: UnixStream,
-    request: &Request,
-) -> anyhow::Result<T> {
+pub async fn ask_on<T: DeserializeOwned>(mut stream: UnixStream, request: &Request) -> anyhow::Result<T> {
     let reply = async {
         // A refusal may come before the request is read.
         let sent = send(&mut stream, request).await;
@@ -70,7 +65,7 @@ pub(crate) async fn ask_on<T: DeserializeOwned>(
 }
 
 /// What is wrong with the devices of the node with this agent, as far as this user may ask.
-pub(crate) async fn troubles(agent: &Path) -> Vec<String> {
+pub async fn troubles(agent: &Path) -> Vec<String> {
     let socket = agent.with_file_name(SOCKET);
     let listed = async {
         let mut stream = UnixStream::connect(&socket).await?;
@@ -122,4 +117,58 @@ pub async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> anyhow::Re
     let mut line = String::new();
     BufReader::new(stream.take(LINE_BYTES_MAX)).read_line(&mut line).await?;
     Ok(serde_json::from_str(line.strip_suffix('\n').context("the connection was closed")?)?)
+}
+
+/// A volume or snapshot as a block device of this node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Device {
+    /// `/dev/nbdN`.
+    pub path: PathBuf,
+    /// By the name that it was attached under.
+    pub target: Target,
+    /// The size that the kernel knows.
+    pub size_bytes: u64,
+    /// Why its requests wait or fail, if the device is not connected to the exporter.
+    pub trouble: Option<String>,
+}
+
+impl Device {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(path: &Path, target: Target, size_bytes: u64, trouble: Option<String>) -> Self {
+        Self { path: path.to_owned(), target, size_bytes, trouble }
+    }
+}
+
+/// Which nodes may write a volume that is attached over NBD.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Sharing {
+    /// One node.
+    #[default]
+    Exclusive,
+    /// One node at a time, for live migration.
+    Movable,
+    /// Several nodes at once, for a cluster file system. Blocks are 4,096 bytes.
+    Multi,
+}
+
+impl Sharing {
+    /// The name of the NBD export. Any number of nodes can read a snapshot, so its name has no suffix.
+    ///
+    /// ```
+    /// # fn main() -> csnap::Result<()> {
+    /// assert_eq!(csnap::Sharing::Movable.export_name(&"vm1".parse()?), "vm1+shared");
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn export_name(self, target: &Target) -> String {
+        match self {
+            Self::Movable if target.snapshot.is_none() => format!("{target}{SHARED}"),
+            Self::Multi if target.snapshot.is_none() => format!("{target}{MULTI}"),
+            _ => target.to_string(),
+        }
+    }
 }

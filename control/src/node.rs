@@ -14,8 +14,6 @@ use csnap_transport::{Account, Address, SOCKET_PATH_BYTES_MAX, TlsConfig, check_
 use serde::{Deserialize, Serialize};
 
 pub use self::fence::{FenceConfig, Parameter};
-use crate::core::Failback;
-use crate::etcd::EtcdConfig;
 
 /// Highest priority: room for any scheme, short in a table.
 pub const PRIORITY_MAX: u32 = 1_000_000;
@@ -453,6 +451,56 @@ impl NodeConfig {
             }
         }
         Ok(())
+    }
+}
+
+/// Whether the server moves back to a node with a higher priority.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Failback {
+    /// Automatically after `failback_after_ms`, unless that node's last takeovers failed.
+    Auto,
+    /// Only by `csnap server move`.
+    Manual,
+}
+
+/// Longest prefix, bytes.
+const PREFIX_BYTES_MAX: usize = 128;
+
+/// The etcd cluster that elects the server instead of lockd.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct EtcdConfig {
+    /// List of the etcd members' client addresses, each a numeric `IP:PORT`.
+    pub endpoints: Vec<SocketAddr>,
+    /// Prefix of csnap's keys in etcd, 1 to 128 printable characters without spaces. It must be the same on
+    /// every node of a pool, and different for each pool.
+    pub prefix: String,
+}
+
+impl EtcdConfig {
+    /// What is wrong with it, in one line.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        if self.endpoints.is_empty() {
+            return Err("etcd.endpoints needs at least one address".to_owned());
+        }
+        let prefix = self.prefix.trim_end_matches('/');
+        if prefix.is_empty()
+            || prefix.len() > PREFIX_BYTES_MAX
+            || !prefix.bytes().all(|byte| byte.is_ascii_graphic())
+        {
+            return Err(format!(
+                "etcd.prefix must be 1 to {PREFIX_BYTES_MAX} printable characters without spaces, and \
+                 unique to the pool"
+            ));
+        }
+        Ok(())
+    }
+
+    /// What every key begins with.
+    #[must_use]
+    pub fn key_prefix(&self) -> String {
+        format!("{}/", self.prefix.trim_end_matches('/'))
     }
 }
 

@@ -45,3 +45,12 @@ pub fn shutdown() -> anyhow::Result<impl Future<Output = ()>> {
         }
     })
 }
+
+/// Starts work that may block on a pipe for ever. A blocking task of the runtime would keep the runtime from shutting down.
+pub fn on_thread<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> tokio::sync::oneshot::Receiver<T> {
+    let (done, result) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || drop(done.send(work())));
+    result
+}

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use csnap_control::store::{Order, Piece, Response, Role};
 use csnap_proto::Name;
 use csnap_storage::BLOCK_BYTES;
 use csnap_storage::replicated::protocol::{FILE_BYTES_MAX, FileId};
-use csnap_store::message::{Order, Piece, Response, Role};
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout_at};
 

@@ -7,23 +7,23 @@ use std::time::Duration;
 
 use csnap_storage::posix::mounts;
 
-use crate::copy::on_thread;
+use crate::process::on_thread;
 
 const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
 
 /// The options by which Linux shows that it has stopped writing a file system. A single mount may be read-only for this process alone.
 const READ_ONLY_OPTIONS: [&str; 3] = ["ro", "emergency_ro", "shutdown"];
 
-pub(crate) struct FileSystem {
-    pub(crate) mount_point: PathBuf,
-    pub(crate) is_read_only: bool,
+pub struct FileSystem {
+    pub mount_point: PathBuf,
+    pub is_read_only: bool,
     /// The free inodes, and all of them. `None` if the file system has no limit.
-    pub(crate) inodes: Option<(u64, u64)>,
+    pub inodes: Option<(u64, u64)>,
 }
 
 impl FileSystem {
     /// `None` if the pool is no directory of this host, or does not answer.
-    pub(crate) async fn of(pool: &Path) -> Option<Self> {
+    pub async fn of(pool: &Path) -> Option<Self> {
         /// A mount that hangs keeps one thread, however often it is asked.
         static ASKED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
         let (asked, pool) = (|| ASKED.lock().unwrap_or_else(PoisonError::into_inner), pool.to_owned());

@@ -27,17 +27,17 @@ impl Cure {
     }
 
     /// A cure that a server has sent. The protocol has only its text.
-    pub(crate) fn of_server(text: &str) -> Self {
+    pub fn of_server(text: &str) -> Self {
         text.rsplit_once(" csnap ")
             .map_or_else(|| text.into(), |(advice, arguments)| Self::csnap(advice, arguments))
     }
 
-    pub(crate) fn has_command_of(&self, other: &Self) -> bool {
+    pub fn has_command_of(&self, other: &Self) -> bool {
         self.command.is_some() && self.command == other.command
     }
 
     /// The whole text, and the command alone. `csnap` is how a command for this pool begins.
-    pub(crate) fn render(&self, csnap: &str) -> (String, Option<String>) {
+    pub fn render(&self, csnap: &str) -> (String, Option<String>) {
         let command = self.command.as_ref().map(|command| match command {
             Command::Csnap(arguments) => format!("{csnap} {arguments}"),
             Command::Other(line) => line.clone(),

@@ -19,15 +19,15 @@ use crate::error::{Code, Error, fail};
 pub const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 /// An operation that has no other agent to turn to waits longer, because its host may only be overloaded.
-pub(crate) const LAST_RESORT_WITHIN: Duration = Duration::from_secs(5);
+pub const LAST_RESORT_WITHIN: Duration = Duration::from_secs(5);
 
 /// An agent gives a request ten seconds.
-pub(crate) const REQUEST_WITHIN: Duration = Duration::from_secs(15);
+pub const REQUEST_WITHIN: Duration = Duration::from_secs(15);
 
 /// How often an operation asks which server is active. This is short beside a lease, and longer than most operations.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-pub(crate) const WHO_MAY: &str = "run the command as root, or as the user of the agent";
+pub const WHO_MAY: &str = "run the command as root, or as the user of the agent";
 
 /// A node's agent, up or not.
 #[derive(Clone, Debug)]
@@ -92,7 +92,7 @@ pub async fn status(socket: &Path) -> anyhow::Result<AgentStatus> {
     status_within(socket, ANSWER_WITHIN).await
 }
 
-pub(crate) async fn status_within(socket: &Path, within: Duration) -> anyhow::Result<AgentStatus> {
+pub async fn status_within(socket: &Path, within: Duration) -> anyhow::Result<AgentStatus> {
     match ask(socket, ToAgent::Status, within).await? {
         FromAgent::Status(status) => Ok(*status),
         _ => bail!("unexpected reply from the agent at {}", socket.display()),
@@ -101,7 +101,7 @@ pub(crate) async fn status_within(socket: &Path, within: Duration) -> anyhow::Re
 
 /// Polls the agent for the newest term that serves, until all receivers are dropped. Guests may be waiting for an operation, so it must
 /// not wait for a frozen server longer than they would.
-pub(crate) fn serving_term(socket: PathBuf) -> watch::Receiver<Term> {
+pub fn serving_term(socket: PathBuf) -> watch::Receiver<Term> {
     let (newest, serves) = watch::channel(Term(0));
     tokio::spawn(async move {
         while tokio::time::timeout(LOOK_EVERY, newest.closed()).await.is_err() {
@@ -115,7 +115,7 @@ pub(crate) fn serving_term(socket: PathBuf) -> watch::Receiver<Term> {
 }
 
 /// The first agent that answers, with its status.
-pub(crate) async fn any(dir: &Path) -> anyhow::Result<(PathBuf, AgentStatus)> {
+pub async fn any(dir: &Path) -> anyhow::Result<(PathBuf, AgentStatus)> {
     let (agents, mut last) = (find(dir)?, None);
     let within = if agents.len() == 1 { LAST_RESORT_WITHIN } else { ANSWER_WITHIN };
     for agent in agents {
@@ -152,7 +152,7 @@ fn code_for(cure: &str) -> Code {
 }
 
 /// The cure for an error of [`status`].
-pub(crate) fn cure_for(error: &anyhow::Error) -> &'static str {
+pub fn cure_for(error: &anyhow::Error) -> &'static str {
     match error.downcast_ref::<std::io::Error>().map(std::io::Error::kind) {
         // An agent hangs up on a user whom only the socket's group lets in.
         Some(
@@ -167,7 +167,7 @@ pub(crate) fn cure_for(error: &anyhow::Error) -> &'static str {
 }
 
 /// What the binaries of all live nodes understand. An agent that predates the question counts as one node that understands nothing.
-pub(crate) async fn supported(socket: &Path) -> anyhow::Result<Vec<(Name, NodeFeatures)>> {
+pub async fn supported(socket: &Path) -> anyhow::Result<Vec<(Name, NodeFeatures)>> {
     match ask(socket, ToAgent::Supported, REQUEST_WITHIN).await {
         Ok(FromAgent::Supported(nodes)) => Ok(nodes),
         Ok(FromAgent::Failed { reason }) => bail!("{reason}"),
@@ -176,20 +176,15 @@ pub(crate) async fn supported(socket: &Path) -> anyhow::Result<Vec<(Name, NodeFe
 }
 
 /// An agent of an older release hangs up at this question.
-pub(crate) async fn details(socket: &Path, within: Duration) -> anyhow::Result<AgentDetails> {
+pub async fn details(socket: &Path, within: Duration) -> anyhow::Result<AgentDetails> {
     match ask(socket, ToAgent::Details, within).await? {
         FromAgent::Details(details) => Ok(details),
         _ => bail!("unexpected reply from the agent at {}", socket.display()),
     }
 }
 
-/// Fails while any agent, and so any server, is of a release before [`Feature::Policies`].
-pub(crate) async fn require_current(socket: &Path) -> anyhow::Result<()> {
-    require(socket, Feature::Policies).await
-}
-
 /// Fails while any agent, and so any server, does not know the feature.
-pub(crate) async fn require(socket: &Path, feature: Feature) -> anyhow::Result<()> {
+pub async fn require(socket: &Path, feature: Feature) -> anyhow::Result<()> {
     let older = match details(socket, LAST_RESORT_WITHIN).await {
         Ok(details) => details
             .nodes
@@ -208,7 +203,7 @@ pub(crate) async fn require(socket: &Path, feature: Feature) -> anyhow::Result<(
 }
 
 /// A request whose only answer is success or failure.
-pub(crate) async fn request(socket: &Path, request: ToAgent) -> anyhow::Result<()> {
+pub async fn request(socket: &Path, request: ToAgent) -> anyhow::Result<()> {
     request_within(socket, request, REQUEST_WITHIN).await
 }
 

@@ -1,0 +1,3 @@
+//! Background jobs that an agent starts as processes of their own.
+
+pub mod scrubber;
