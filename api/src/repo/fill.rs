@@ -20,7 +20,8 @@ use tokio::time::timeout;
 use super::handle::{Repository, target_of};
 use super::plan::Chain;
 use super::properties::{Properties, source_text};
-use super::state::{OWN_SCHEDULE, RESTORED_UP_TO, WANTED};
+use super::records::{RestoredUpTo, Wanted};
+use super::state::{RESTORED_UP_TO, WANTED};
 use crate::copy::PIECES_AT_ONCE;
 use crate::create::VolumeOptions;
 use crate::error::{Code, code_of};
@@ -87,11 +88,8 @@ impl<'a> Fill<'a> {
         let draft = Draft::open(&mut session, &name, &chain.name, shape).await?;
         let newest = chain.newest().image;
         let had_own = Properties::of(newest)?.schedule.is_some_and(|it| !is_pattern(&it.of));
-        let wanted = format!(
-            "{}{}",
-            newest.volume,
-            if had_own && !chain.is_under_own_name() { OWN_SCHEDULE } else { "" }
-        );
+        let needs_own_schedule = had_own && !chain.is_under_own_name();
+        let wanted = Wanted { original: newest.volume.clone(), needs_own_schedule }.encode();
         let labels =
             [(RESTORED, Some(source_text(chain.newest()))), (WANTED, chain.wants_backups.then_some(wanted))];
         draft.label(&mut session, labels).await?;
@@ -144,7 +142,9 @@ impl<'a> Fill<'a> {
             .draft
             .labels
             .get(RESTORED_UP_TO)
-            .and_then(|text| text.strip_prefix(&format!("{} ", image.snapshot))?.parse().ok());
+            .and_then(|text| RestoredUpTo::decode(text))
+            .filter(|saved| saved.snapshot == image.snapshot)
+            .map(|saved| saved.offset);
         if let Some(offset) = saved {
             repository.cluster.events.notice(&format!(
                 "resuming {} after {}",
@@ -186,7 +186,8 @@ impl<'a> Fill<'a> {
                 continue;
             }
             self.session.during(async { Ok(writer.volume.sync().await?) }).await?;
-            let progress = [(RESTORED_UP_TO, Some(format!("{} {offset}", image.snapshot)))];
+            let progress =
+                [(RESTORED_UP_TO, Some(RestoredUpTo { snapshot: image.snapshot.clone(), offset }.encode()))];
             self.draft.label(&mut self.session, progress).await?;
             self.draft.keep(&mut self.session).await?;
             saved = offset;

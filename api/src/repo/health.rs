@@ -6,7 +6,8 @@ use std::time::{Duration, SystemTime};
 use csnap_proto::message::label::DRAFT;
 use csnap_proto::{Name, WallMillis};
 
-use super::state::{Check, FAILURE, OWN_SCHEDULE, UPKEEP, WANTED};
+use super::records::Wanted;
+use super::state::{Check, FAILURE, UPKEEP, WANTED};
 use crate::schedule::Schedule;
 use crate::volume::Volume;
 use csnap_admin::Cure;
@@ -126,8 +127,8 @@ fn of_restored(
     if labels.contains_key(DRAFT) {
         return None;
     }
-    let wanted = labels.get(WANTED).filter(|wanted| !is_backed_up || wanted.ends_with(OWN_SCHEDULE))?;
-    let original: Name = wanted.trim_end_matches(OWN_SCHEDULE).parse().ok()?;
+    let Wanted { original, .. } =
+        Wanted::decode(labels.get(WANTED)?).filter(|wanted| !is_backed_up || wanted.needs_own_schedule)?;
     let lack = if is_backed_up {
         "follows a pattern instead of the schedule that it had"
     } else {

@@ -1,7 +1,7 @@
 //! Repositories of backups. The crate `csnap-backup` has their format and their protocol; this module joins them to a cluster.
 //!
 //! - `settings`: the repositories that a host knows; `sharing`: passing those on; `handle`: one that is open, and its upkeep; `catalog`: finding and forgetting;
-//! - `backup`, with `source`, `pace`, `properties` and `census`; `runner`: scheduled backups; `state`: what volumes remember of them;
+//! - `backup`, with `source`, `pace`, `properties` and `census`; `runner`: scheduled backups; `state`: what volumes remember of them, in `records`;
 //! - `restore`: into a cluster, with `plan`, `fill` and `reschedule`; `image`: into a file; `serve`: over NBD; all three set `pins`;
 //! - `health`.
 
@@ -17,6 +17,7 @@ mod pace;
 mod pins;
 mod plan;
 mod properties;
+mod records;
 mod reschedule;
 mod restore;
 pub mod runner;

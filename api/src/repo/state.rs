@@ -13,6 +13,7 @@ use csnap_proto::{Name, VolumeId, WallMillis};
 
 use super::census::View;
 use super::handle::{Repository, RepositoryCheck};
+use super::records::Progress;
 use crate::cluster::Cluster;
 use crate::consent::{Consent, Loss};
 use crate::session::Session;
@@ -42,9 +43,6 @@ pub(super) const PROGRESS: &str = "csnap/backup-progress";
 
 /// On a restored volume that had scheduled backups, until it has them again: the name that it had.
 pub(super) const WANTED: &str = "csnap/backup-wanted";
-
-/// Follows that name on the copy of a volume whose schedule named it. A pattern is then no substitute.
-pub(super) const OWN_SCHEDULE: &str = " own";
 
 /// On the draft of a restore: the snapshot that is being written, and the offset before which it is durable.
 pub(super) const RESTORED_UP_TO: &str = "csnap/restored-up-to";
@@ -95,15 +93,12 @@ impl Volume {
     /// The backup of the schedule whose first volume this is.
     #[must_use]
     pub fn running_backup(&self) -> Option<RunningBackup> {
-        let [node, done, total, at_ms] = Vec::from_iter(self.labels.get(PROGRESS)?.split(' '))[..] else {
-            return None;
-        };
-        let running = RunningBackup {
-            node: node.parse().ok()?,
-            done_bytes: done.parse().ok()?,
-            total_bytes: total.parse().ok()?,
-        };
-        (System.now_ms().abs_diff(at_ms.parse().ok()?) < PROGRESS_LASTS_MS).then_some(running)
+        let Progress { node, done_bytes, total_bytes, at_ms } = Progress::decode(self.labels.get(PROGRESS)?)?;
+        (System.now_ms().abs_diff(at_ms) < PROGRESS_LASTS_MS).then_some(RunningBackup {
+            node,
+            done_bytes,
+            total_bytes,
+        })
     }
 
     /// One for each repository that the volume was backed up to.

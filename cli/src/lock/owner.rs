@@ -95,11 +95,11 @@ fn parse(text: &str) -> Option<Owner> {
 
 /// Writes a new owner beside `path`, syncs it, and gives it its name. If somebody else was first, theirs stays.
 fn make(path: &Path) -> anyhow::Result<()> {
-    let text = Text { id: hex(&draw()?), secret: hex(&draw()?) };
+    let text = Text { id: hex(draw()?), secret: hex(draw()?) };
     let text = format!("{ABOUT}{}", toml::to_string(&text)?);
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let directory = directory.unwrap_or(Path::new("."));
-    let new = directory.join(format!(".csnap-owner-{}", hex(&draw()?)));
+    let new = directory.join(format!(".csnap-owner-{}", hex(draw()?)));
     let named = write_synced(&new, &text).and_then(|()| std::fs::hard_link(&new, path));
     let _ = std::fs::remove_file(&new);
     match named {

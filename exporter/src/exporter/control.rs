@@ -3,7 +3,6 @@
 pub(super) use csnap_control::exporter::{Line, Request, path};
 use std::time::Duration;
 
-use tokio::io::AsyncReadExt;
 use tokio::net::UnixListener;
 use tokio::time::timeout;
 

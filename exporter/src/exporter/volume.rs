@@ -213,7 +213,7 @@ impl VolumeExport {
         if let Some(volume) = self.permitted() {
             return Ok(volume);
         }
-        let Some(permit) = &self.permit else { return Ok(self.volume().await.map_err(export_error)?) };
+        let Some(permit) = &self.permit else { return self.volume().await.map_err(export_error) };
         let hold = || async { Ok((self.volume().await?, self.attachment_number())) };
         // Boxed, because every write carries this future.
         Box::pin(permit.obtain(hold)).await

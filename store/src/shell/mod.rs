@@ -114,7 +114,7 @@ async fn open(config: &StoreConfig, free_bytes_min: u64) -> anyhow::Result<Opene
             storage.clone(),
             &config.node,
             getrandom::u64()?.max(1),
-            crate::shell::config::sizes(&config),
+            crate::shell::config::sizes(config),
         )
         .await?;
         ensure!(
@@ -142,7 +142,7 @@ async fn open(config: &StoreConfig, free_bytes_min: u64) -> anyhow::Result<Opene
             address: config.address(),
             replicas: config.replicas.clone(),
             quorum: config.quorum(),
-            sizes: crate::shell::config::sizes(&config),
+            sizes: crate::shell::config::sizes(config),
             pid: std::process::id(),
             dir: config.dir.display().to_string(),
             seed: getrandom::u64()?,

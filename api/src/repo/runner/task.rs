@@ -18,7 +18,8 @@ use crate::relocate::is_in_transit;
 use crate::repo::census::View;
 use crate::repo::handle::Repository;
 use crate::repo::pace::Pace;
-use crate::repo::state::{LAST_RUN, OWN_SCHEDULE, PROGRESS, WANTED};
+use crate::repo::records::{LastRun, Progress, Wanted};
+use crate::repo::state::{LAST_RUN, PROGRESS, WANTED};
 use crate::schedule::{BackupPlan, Schedule};
 use crate::session::Session;
 use crate::{base, label};
@@ -39,8 +40,10 @@ pub(super) struct Task {
 impl Task {
     /// The one whose last backup is the oldest comes first.
     pub(super) fn all(view: &View, repository: &Name) -> Vec<Self> {
-        let prefix = format!("{repository} ");
-        let done_ms = |id| view.label(id, LAST_RUN)?.strip_prefix(&prefix)?.parse::<u64>().ok();
+        let done_ms = |id| {
+            let run = LastRun::decode(view.label(id, LAST_RUN)?)?;
+            (run.repository == *repository).then_some(run.at_ms)
+        };
         let task = |schedule: &Schedule| {
             let plan = schedule.options.backup.clone().filter(|plan| plan.repository == *repository)?;
             let volumes: Vec<_> = schedule
@@ -99,17 +102,15 @@ impl Task {
         let id = result?.backup.id;
         info!("backed up {} to {} as {id}", group[0].target, repository.name);
         // After an older snapshot, the last run is still due.
-        let done = format!(
-            "{} {}",
-            repository.name,
-            if is_resumed { run_ms.min(group[0].created.0) } else { run_ms }
-        );
+        let at_ms = if is_resumed { run_ms.min(group[0].created.0) } else { run_ms };
+        let done = LastRun { repository: repository.name.clone(), at_ms }.encode();
         for (id, _) in &self.volumes {
             label::set(session, (*id, None), LAST_RUN.to_owned(), Some(done.clone())).await?;
             if label::of(session, (*id, None))
                 .await?
                 .get(WANTED)
-                .is_some_and(|wanted| !wanted.ends_with(OWN_SCHEDULE))
+                .and_then(|text| Wanted::decode(text))
+                .is_some_and(|wanted| !wanted.needs_own_schedule)
             {
                 label::set(session, (*id, None), WANTED.to_owned(), None).await?;
             }
@@ -121,7 +122,9 @@ impl Task {
         let (mut session, mut pause) = (repository.cluster.session().await?, Duration::ZERO);
         loop {
             let (done_bytes, total_bytes) = watch.progress();
-            let text = format!("{} {done_bytes} {total_bytes} {}", session.node, System.now_ms());
+            let text =
+                Progress { node: session.node.clone(), done_bytes, total_bytes, at_ms: System.now_ms() }
+                    .encode();
             label::set(&mut session, (self.volumes[0].0, None), PROGRESS.to_owned(), Some(text)).await?;
             pause = REPORT_AFTER[1].min(pause + REPORT_AFTER[0]);
             session.pause(pause).await?;
