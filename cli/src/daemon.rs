@@ -26,6 +26,8 @@ use csnap_store::shell::StoreConfig;
 use csnap_transport::Tls;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
 
 use crate::args::Daemon;
 use crate::monitor::endpoint;
@@ -281,11 +283,14 @@ fn start(daemon: &Daemon) -> anyhow::Result<()> {
     if let Some(supervisor) = daemon.supervisor_pid {
         supervisor::tie_to(supervisor)?;
     }
-    let filter = tracing_subscriber::EnvFilter::try_from_default_env();
-    let filter = filter.unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info"));
+    let filter = std::env::var("RUST_LOG").ok().and_then(|text| text.parse().ok());
+    let filter: Targets = filter.unwrap_or_else(|| Targets::new().with_default(tracing::Level::INFO));
     // What cannot be logged is dropped: to complain about it on the same stderr would end the process.
-    let log = tracing_subscriber::fmt().with_env_filter(filter).log_internal_errors(false);
-    log.with_writer(std::io::stderr).with_ansi(false).init();
+    let log = tracing_subscriber::fmt::layer()
+        .log_internal_errors(false)
+        .with_writer(std::io::stderr)
+        .with_ansi(false);
+    tracing_subscriber::registry().with(filter).with(log).init();
     raise_descriptors();
     if let Some(node) = Installed::configured_by(&std::path::absolute(&daemon.config)?) {
         use_relays_under(&node.run);

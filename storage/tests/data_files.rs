@@ -63,7 +63,7 @@ async fn any_range_of_a_file_or_block_device_is_zeroed_and_trimmed() {
         KINDS.into_iter().flat_map(|kind| [None, Some(512), Some(4096)].map(|bytes| (kind, bytes)))
     {
         let (dir, storage) = storage(options);
-        let device = sector_bytes.and_then(|bytes| LoopDevice::on(&dir.path().join("head"), bytes));
+        let device = sector_bytes.map(|bytes| LoopDevice::on(&dir.path().join("head"), bytes));
         let file = match &device {
             Some(device) => open_device(&storage, device).await,
             None => storage.open_data("head", Access::ReadWrite).await.unwrap(),
@@ -90,7 +90,7 @@ async fn any_range_of_a_file_or_block_device_is_zeroed_and_trimmed() {
 async fn writeback_reaches_the_medium_and_gives_way_to_a_flush() {
     const DIRTY_BYTES: usize = 40 << 20;
     let ((_dir, storage), medium) = (storage(PosixOptions::default()), Medium::new(DIRTY_BYTES as u64));
-    let Some(device) = LoopDevice::on(medium.path(), 512) else { return };
+    let device = LoopDevice::on(medium.path(), 512);
     let file = open_device(&storage, &device).await;
     let write = async |byte| storage.write(&file, 0, vec![byte; DIRTY_BYTES].into()).await.unwrap();
     write(1).await;

@@ -176,10 +176,7 @@ mod tests {
 
     #[tokio::test]
     async fn other_users_do_not_come_in() {
-        if !rustix::process::geteuid().is_root() {
-            println!("only root can be somebody else: not tested");
-            return;
-        }
+        assert!(rustix::process::geteuid().is_root(), "only root can act as another user");
         let mode = |path: &Path, mode| {
             std::fs::set_permissions(path, Permissions::from_mode(mode)).expect("is ours");
         };

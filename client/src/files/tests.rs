@@ -185,7 +185,7 @@ async fn the_missing_end_of_a_truncated_head_is_no_hole() {
 async fn every_sync_during_and_after_a_failed_one_fails_and_nobody_reads_what_it_lost() {
     for first in ["sync", "gentle sync", "writeback"] {
         let (pool, medium) = (Pool::new(), Medium::new(40 << 20));
-        let Some(device) = LoopDevice::on(medium.path(), 512) else { return };
+        let device = LoopDevice::on(medium.path(), 512);
         let head = pool.head(adopted(device.path())).await.unwrap();
         head.write(0, vec![1; 4096].into()).await.unwrap();
         head.sync().await.unwrap();

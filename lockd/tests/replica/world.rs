@@ -178,7 +178,7 @@ impl World {
             let (fresh, broken) = (self.fresh_id(seat), self.plan.broken);
             self.nodes[seat].start(fresh, broken);
             let opened = self.poll_opening(seat);
-            debug_assert!(opened.is_ok(), "opening waits for the disk first");
+            assert!(opened.is_ok(), "opening waits for the disk first");
             self.turn_disk(seat);
         }
     }

@@ -134,7 +134,7 @@ mod tests {
     async fn a_write_with_its_sync_gets_past_the_cache() {
         for backend in [Backend::Threads, Backend::Uring] {
             let medium = Medium::new(1 << 20);
-            let Some(device) = LoopDevice::on(medium.path(), 512) else { return };
+            let device = LoopDevice::on(medium.path(), 512);
             let options = PosixOptions { shared: false, backend };
             let storage = PosixStorage::open(&std::env::temp_dir(), options).expect("opens");
             let file = storage.open_absolute(device.path(), Access::ReadWrite).await.expect("opens");

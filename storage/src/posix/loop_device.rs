@@ -12,16 +12,20 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 pub struct LoopDevice(PathBuf);
 
 impl LoopDevice {
-    /// `None`, and a line that says so, for who may not have one.
-    pub fn on(image: &Path, block_bytes: u64) -> Option<Self> {
+    /// Panics where there are no loop devices, because a test without its device would prove nothing.
+    pub fn on(image: &Path, block_bytes: u64) -> Self {
         let block = block_bytes.to_string();
-        let output =
-            Command::new("losetup").args(["--find", "--show", "--sector-size", &block]).arg(image).output();
-        let Some(output) = output.ok().filter(|output| output.status.success()) else {
-            println!("no loop devices here");
-            return None;
-        };
-        Some(Self(String::from_utf8(output.stdout).expect("a path").trim().into()))
+        let output = Command::new("losetup")
+            .args(["--find", "--show", "--sector-size", &block])
+            .arg(image)
+            .output()
+            .expect("losetup starts");
+        assert!(
+            output.status.success(),
+            "this test needs root and loop devices: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        Self(String::from_utf8(output.stdout).expect("a path").trim().into())
     }
 
     /// Of the device.

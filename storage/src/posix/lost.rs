@@ -32,7 +32,7 @@ mod tests {
     #[test]
     fn the_kernel_takes_what_it_could_not_write_for_clean_until_it_is_forgotten() {
         let medium = Medium::new(1 << 20);
-        let Some(device) = LoopDevice::on(medium.path(), 512) else { return };
+        let device = LoopDevice::on(medium.path(), 512);
         let file = File::options().read(true).write(true).open(device.path()).expect("opens");
         file.write_all_at(&[1; 4096], 0).expect("writes");
         file.sync_data().expect("syncs");

@@ -11,8 +11,8 @@ use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{Frame, FrameDecoder, InstanceId, RequestId, Secret, SessionId, Term, frame};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use super::clients::{must, outcome, path};
 use super::cluster::{Cluster, binary, wait_until};
+use super::programs::{must, outcome, path};
 use super::user::{NOBODY, User, assert_refused, set_mode};
 
 #[test]

@@ -5,10 +5,10 @@ use std::process::{Child, Command, Stdio};
 
 use csnap_transport::free_port;
 
-use super::clients::{must, path};
 use super::cluster::{Cluster, binary, signal, wait_until};
 use super::namespaces::edit;
 use super::nbd::Nbd;
+use super::programs::{must, path};
 
 /// Does what systemd does for a service with two sockets: the first is unix, the second TCP. Then it becomes its arguments.
 const SYSTEMD: &str = r#"

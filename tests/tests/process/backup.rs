@@ -4,9 +4,9 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::clients::{must, path};
 use super::cluster::{Cluster, wait_until};
 use super::nbd::Nbd;
+use super::programs::{must, path};
 use super::volumes::{filled, same};
 
 const BLOCK: u64 = 4096;

@@ -4,10 +4,10 @@ use std::io::Read;
 use std::os::unix::fs::OpenOptionsExt;
 use std::process::{Command, Stdio};
 
-use super::clients::{must, path};
 use super::cluster::{Cluster, binary};
 use super::data::{content, noise, put, wait_until_detached};
 use super::nbd::{Nbd, WRITE_ZEROES};
+use super::programs::{must, path};
 use super::volumes::json;
 
 #[test]

@@ -2,10 +2,10 @@
 
 use std::process::Command;
 
-use super::clients::{must, outcome, path};
 use super::cluster::{Cluster, binary, signal, wait_until};
 use super::data::{content, put};
 use super::nbd::Nbd;
+use super::programs::{must, outcome, path};
 
 #[test]
 fn up_goes_on_after_lockd_has_lost_its_directory() {

@@ -577,3 +577,9 @@ pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
 pub(crate) fn number(variable: &str, default: u32) -> u32 {
     std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
 }
+
+/// The first lockd's pid, or `None` while the agents cannot reach it.
+pub(crate) fn lockd_pid(cluster: &Cluster) -> Option<u32> {
+    let pid = cluster.status()["lockd"]["members"][0]["pid"].as_u64()?;
+    u32::try_from(pid).ok()
+}

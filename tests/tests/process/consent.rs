@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::clients::path;
 use super::cluster::{Cluster, wait_until};
 use super::nbd::Nbd;
+use super::programs::path;
 use super::scripts::{ask, words};
 
 /// The losses for which a command is refused. Its dry run must list the same ones, and its message must name `option`.

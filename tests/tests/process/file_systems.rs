@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use super::clients::{must, path};
 use super::cluster::{Cluster, wait_until};
+use super::programs::{must, path};
 use super::steps::check_pool;
 
 /// A mounted file system, or a device without one; everything is undone in turn, as far as it was done.

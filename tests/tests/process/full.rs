@@ -7,12 +7,12 @@
 
 use std::collections::BTreeMap;
 
-use super::clients::run;
+use super::cluster::lockd_pid;
 use super::cluster::{Cluster, Server, is_alive, signal, wait_until};
 use super::disk::Disk;
 use super::guest::Story;
-use super::lifecycle::lockd_pid;
 use super::nbd::Nbd;
+use super::programs::run;
 
 /// Four segments of the journal and lockd's log take half of it.
 const DISK_BYTES: u64 = 192 << 20;

@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use super::clients::{must, path};
 use super::cluster::Cluster;
 use super::data::{content, put, read_all};
+use super::programs::{must, path};
 use super::volumes::{json, receive};
 
 /// A cluster on the data of an archive, and the directory with the rest of that archive.

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use super::cluster::{Cluster, is_alive, number, signal, wait_until};
 use super::data::{noise, put};
-use super::failover::Fio;
+use super::fio::Fio;
 use super::nbd::{Nbd, WRITE};
 use super::writer::{Writer, summary};
 

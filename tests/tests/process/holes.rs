@@ -2,9 +2,9 @@
 
 use std::os::unix::fs::FileExt;
 
-use super::clients::{must, path};
 use super::cluster::Cluster;
 use super::nbd::{Nbd, TRIM, WRITE_ZEROES};
+use super::programs::{must, path};
 use super::scripts::ask;
 
 const CHUNK_BYTES: u64 = 16 << 10;

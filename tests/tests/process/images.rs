@@ -4,9 +4,9 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use super::clients::{must, outcome, path};
 use super::cluster::{Cluster, binary, wait_until};
 use super::data::{content, noise, put, wait_until_detached};
+use super::programs::{must, outcome, path};
 
 /// File name, the format that csnap must report, and the arguments of `qemu-img convert`.
 const CONTAINERS: [(&str, &str, &str); 11] = [

@@ -6,9 +6,9 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::clients::outcome;
 use super::cluster::{binary, is_alive, signal, wait_until};
 use super::namespaces::Network;
+use super::programs::outcome;
 use super::scripts::words;
 use super::user::{set_mode, write_secret};
 use super::writer::Writer;

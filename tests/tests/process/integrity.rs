@@ -6,9 +6,9 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::clients::{must, path};
 use super::cluster::{Cluster, binary, wait_until};
 use super::nbd::Nbd;
+use super::programs::{must, path};
 use super::volumes::{filled, json};
 
 /// The hash and the verdict of each line that the command prints.

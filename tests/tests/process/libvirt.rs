@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use super::clients::outcome;
 use super::cluster::Cluster;
+use super::programs::outcome;
 
 #[test]
 fn the_element_is_valid_for_the_named_version() {

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::clients::must;
 use super::cluster::{signal, wait_until};
 use super::install::Hosts;
 use super::nbd::Nbd;
+use super::programs::must;
 use super::writer::{Writer, ms};
 
 const HOSTS: [&str; 3] = ["n1", "n2", "n3"];

@@ -6,8 +6,8 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::clients::{outcome, path};
 use super::cluster::{Cluster, binary, wait_until};
+use super::programs::{outcome, path};
 use super::user::{NOBODY, User, assert_refused};
 
 const UNTRUSTED: &str = "the port belongs to the untrusted user nobody";

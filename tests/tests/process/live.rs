@@ -1,8 +1,8 @@
 //! What is done to volumes under their guests: they are cloned, made flat, grow, and are taken away.
 
-use super::clients::path;
 use super::cluster::{Cluster, signal, wait_until};
 use super::nbd::Nbd;
+use super::programs::path;
 use super::steps::check_pool;
 use super::volumes::{filled, json, same};
 use super::writer::{Writer, ms};

@@ -11,7 +11,7 @@ use csnap_proto::message::lock::{Flags, LockEvent, LockOp, LockReply, Mode};
 use serde_json::Value;
 
 use super::cluster::{Cluster, binary, number, signal, wait_until};
-use super::failover::Fio;
+use super::fio::Fio;
 use super::lock_load::{LEASE_MS, LockLoad, session, session_for};
 use super::writer::{Writer, summary};
 

@@ -3,10 +3,10 @@
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 
-use super::clients::path;
 use super::cluster::{Cluster, signal, wait_until};
 use super::data::{content, noise, wait_until_detached};
 use super::nbd::{Nbd, WRITE_ZEROES};
+use super::programs::path;
 use super::volumes::json;
 
 const BLOCK: usize = 4096;

@@ -8,9 +8,9 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
 
-use super::clients::path;
 use super::cluster::{Cluster, binary, signal, wait_until};
 use super::nbd::Nbd;
+use super::programs::path;
 use super::steps::check_pool;
 
 const SECTOR: usize = 512;

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::clients::{must, outcome, path, run};
 use super::cluster::{Cluster, binary, is_alive, signal, wait_until};
 use super::data::{noise, put};
 use super::nbd::Nbd;
+use super::programs::{must, outcome, path, run};
 use super::scripts::{ask, code, words};
 use super::writer::Writer;
 

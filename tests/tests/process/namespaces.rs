@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use super::cluster::{Cluster, Server, binary, is_alive, number, signal, wait_until};
-use super::failover::Fio;
+use super::fio::Fio;
 use super::nbd::{Nbd, READ, WRITE};
 use super::writer::{Writer, summary};
 
@@ -64,7 +64,7 @@ impl Network {
     }
 
     pub(crate) fn processes(&self, host: &str) -> Vec<u32> {
-        let listed = super::clients::must("ip", &["netns", "pids", &self.namespace(host)]);
+        let listed = super::programs::must("ip", &["netns", "pids", &self.namespace(host)]);
         listed.lines().map(|pid| pid.parse().expect("a number")).collect()
     }
 

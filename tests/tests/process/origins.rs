@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use super::clients::{must, path};
 use super::cluster::Cluster;
 use super::data::{content, noise, put};
 use super::nbd::Nbd;
+use super::programs::{must, path};
 
 const SIZE: usize = 1 << 20;
 
@@ -110,7 +110,7 @@ fn a_frozen_file_system_stops_only_the_volumes_on_it() {
     struct Frozen<'a>(&'a str);
     impl Drop for Frozen<'_> {
         fn drop(&mut self) {
-            super::clients::run("fsfreeze", &["--unfreeze", self.0]);
+            super::programs::run("fsfreeze", &["--unfreeze", self.0]);
         }
     }
     let scratch = tempfile::tempdir().unwrap();
@@ -125,7 +125,7 @@ fn a_frozen_file_system_stops_only_the_volumes_on_it() {
         guest
     });
     let frozen = Frozen(path(&mount));
-    super::clients::must("fsfreeze", &["--freeze", frozen.0]);
+    super::programs::must("fsfreeze", &["--freeze", frozen.0]);
     for guest in &mut guests {
         guest.send(WRITE, 0, 4096, &[2; 4096]);
         std::thread::sleep(std::time::Duration::from_millis(300));

@@ -1,8 +1,8 @@
 //! One request that makes every server exit.
 
-use super::clients::{must, path};
 use super::cluster::{Cluster, wait_until};
 use super::nbd::{Nbd, WRITE};
+use super::programs::{must, path};
 
 #[test]
 fn a_request_that_kills_every_server_is_explained_and_spares_other_volumes() {

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use rustix::thread::{CpuSet, sched_getaffinity};
 use serde_json::json;
 
-use super::clients::must;
 use super::cluster::{Cluster, signal, wait_until};
 use super::nbd::Nbd;
+use super::programs::must;
 use super::scripts::{ask, code};
 use super::writer::Writer;
 

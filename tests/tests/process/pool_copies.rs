@@ -2,8 +2,8 @@
 
 use std::process::{Command, Stdio};
 
-use super::clients::{must, path};
 use super::cluster::{Cluster, binary, signal, wait_until};
+use super::programs::{must, path};
 use super::salvage::stop_in_order;
 
 const OLDER: &str = "the journal is older than the catalogue";

@@ -2,11 +2,11 @@
 
 use serde_json::{Value, json};
 
-use super::clients::must;
 use super::cluster::wait_until;
 use super::disk::Disk;
 use super::install::Hosts;
 use super::namespaces::Cut;
+use super::programs::must;
 use super::user::write_secret;
 use super::writer::Writer;
 

@@ -78,7 +78,7 @@ pub(crate) fn wait_until_well(cluster: &Cluster, count: usize) {
 pub(crate) fn assert_alike(dirs: &[PathBuf]) {
     for dir in dirs {
         assert_sound(dir, |words| {
-            super::clients::outcome(Command::new(binary()).args(words).arg("--data")).expect("it is sound")
+            super::programs::outcome(Command::new(binary()).args(words).arg("--data")).expect("it is sound")
         });
     }
     let first = contents(&dirs[0]);
@@ -582,7 +582,7 @@ fn a_guest_reads_without_the_other_hosts_and_without_its_own_replica() {
     });
     wait_until("local reads use a unix socket", || {
         assert_eq!(guest.read(0, 4096), Ok(vec![byte; 4096]));
-        let sockets = super::clients::must("ss", &["-xp"]);
+        let sockets = super::programs::must("ss", &["-xp"]);
         sockets.lines().any(|line| line.contains("@csnap-") && line.contains(&format!("pid={},", pids[0])))
     });
     signal(pids[0], "STOP");

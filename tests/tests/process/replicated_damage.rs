@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use csnap_storage::Storage;
 use csnap_storage::replicated::{Address, ReplicatedStorage};
 
-use super::clients::{must, path};
 use super::cluster::{Cluster, signal, wait_until};
 use super::data;
 use super::nbd::Nbd;
+use super::programs::{must, path};
 use super::replicated::{
     MIB, configure_stores, content, copy_of, csnap, dir, filled, health, member, overwrite, pid, start,
     stores, sums_of, wait_until_well,

@@ -3,8 +3,8 @@
 use std::process::Command;
 
 use super::certificates::{csnap, directory};
-use super::clients::{outcome, path};
 use super::cluster::{Cluster, wait_until};
+use super::programs::{outcome, path};
 
 #[test]
 fn a_revoked_certificate_and_its_predecessor_are_refused() {

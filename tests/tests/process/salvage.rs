@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use csnap_storage::sim::Rng;
 use serde_json::Value;
 
-use super::clients::{must, path};
 use super::cluster::{Cluster, number, signal, wait_until};
 use super::data::{noise, wait_until_detached};
 use super::nbd::{Nbd, TRIM, WRITE_ZEROES};
+use super::programs::{must, path};
 use super::volumes::json;
 
 const UNIT: usize = 4096;

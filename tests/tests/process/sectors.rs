@@ -2,8 +2,8 @@
 
 use std::os::unix::fs::FileExt;
 
-use super::clients::{must, path};
 use super::cluster::Cluster;
+use super::programs::{must, path};
 use super::scripts::{ask, words};
 
 #[test]

@@ -6,11 +6,11 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use super::clients::{must, path};
 use super::cluster::{binary, number, signal, wait_until};
 use super::data::noise;
 use super::disk::Disk;
 use super::install::Hosts;
+use super::programs::{must, path};
 use super::scripts::words;
 use super::user::write_secret;
 

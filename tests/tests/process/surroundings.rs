@@ -2,9 +2,9 @@
 
 use std::process::{Command, Stdio};
 
-use super::clients::{must, path, run};
 use super::cluster::{Cluster, binary, wait_until};
 use super::nbd::Nbd;
+use super::programs::{must, path, run};
 use super::scripts::ask;
 use super::user::User;
 use super::vhost::health;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::process::{Command, Stdio};
 
-use super::clients::{must, path};
 use super::cluster::{Cluster, signal, wait_until};
 use super::nbd::{ERR_POLICY, Nbd};
+use super::programs::{must, path};
 use super::steps::check_pool;
 use super::strace::Strace;
 use super::volumes::{diff, filled, json, same};

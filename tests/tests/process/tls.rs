@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::Stdio;
 
 use super::certificates::{csnap, directory};
-use super::clients::{outcome, path};
 use super::cluster::{Cluster, binary};
 use super::namespaces::Network;
+use super::programs::{outcome, path};
 
 /// Address that other hosts of the network reach.
 pub(crate) const OUTSIDE: &str = "10.77.0.1";

@@ -8,9 +8,9 @@ use csnap_proto::{Caller, Name, Principal, Role};
 use csnap_transport::issue::{Authority, Validity};
 
 use super::certificates::{csnap, directory};
-use super::clients::path;
 use super::cluster::Cluster;
 use super::namespaces::Network;
+use super::programs::path;
 use super::tls::{OUTSIDE, client};
 
 /// How the exporter has TLS.

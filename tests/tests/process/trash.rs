@@ -2,9 +2,9 @@
 
 use serde_json::json;
 
-use super::clients::path;
 use super::cluster::{Cluster, signal, wait_until};
 use super::data::{content, noise, put, wait_until_detached};
+use super::programs::path;
 use super::scripts::{ask, code};
 
 pub(crate) fn names(cluster: &Cluster, line: &str) -> Vec<String> {

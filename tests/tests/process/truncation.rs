@@ -3,10 +3,10 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-use super::clients::{must, path, run};
 use super::cluster::{Cluster, signal, wait_until};
 use super::integrity::id_of;
 use super::nbd::{Nbd, TRIM};
+use super::programs::{must, path, run};
 
 const MIB: u64 = 1 << 20;
 const EIO: u32 = 5;

@@ -4,9 +4,9 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use super::clients::{must, outcome, path};
 use super::cluster::{Cluster, binary, changed, signal, wait_until};
 use super::data::{content, put};
+use super::programs::{must, outcome, path};
 use super::scripts::words;
 use super::volumes::json;
 

@@ -5,8 +5,8 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::clients::{outcome, path};
 use super::cluster::{Cluster, binary};
+use super::programs::{outcome, path};
 
 pub(crate) const NOBODY: u32 = 65534;
 

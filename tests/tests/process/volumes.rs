@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use csnap_storage::sim::Rng;
 use serde_json::Value;
 
-use super::clients::{must, path};
 use super::cluster::{Cluster, binary, signal, wait_until};
 use super::integrity::id_of;
 use super::nbd::{ERR_POLICY, Nbd, READ};
+use super::programs::{must, path};
 
 const BLOCK: u64 = 4096;
 const MIB: u64 = 1 << 20;

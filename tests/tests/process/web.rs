@@ -5,9 +5,9 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use super::clients::{must, path};
 use super::cluster::{Cluster, binary, wait_until};
 use super::monitoring::Running;
+use super::programs::{must, path};
 use super::scripts::ask;
 
 fn start(cluster: &Cluster, options: &[&str]) -> (Running, String) {

@@ -58,13 +58,13 @@ mod tests {
     }
 
     /// `None` where this machine has no loop devices or mounts.
-    fn ext4_on(medium: &Medium) -> Option<(LoopDevice, PosixStorage)> {
-        let (device, dir) = (LoopDevice::on(medium.path(), 512)?, tempfile::tempdir().unwrap());
+    fn ext4_on(medium: &Medium) -> (LoopDevice, PosixStorage) {
+        let (device, dir) = (LoopDevice::on(medium.path(), 512), tempfile::tempdir().unwrap());
         assert!(run(Command::new("mkfs.ext4").arg("-q").arg(device.path())));
-        run(Command::new("mount").args([device.path(), dir.path()])).then_some(())?;
+        assert!(run(Command::new("mount").args([device.path(), dir.path()])), "this test needs to mount");
         let storage = PosixStorage::open(dir.path(), PosixOptions::default());
         assert!(run(Command::new("umount").arg("--lazy").arg(dir.path())));
-        Some((device, storage.unwrap()))
+        (device, storage.unwrap())
     }
 
     fn flushes(device: &LoopDevice) -> u64 {
@@ -75,7 +75,7 @@ mod tests {
     #[tokio::test]
     async fn each_write_to_a_log_flushes_the_device_and_a_failure_is_reported() {
         let medium = Medium::new(64 << 20);
-        let Some((device, storage)) = ext4_on(&medium) else { return println!("no mounts here") };
+        let (device, storage) = ext4_on(&medium);
         storage.create("log").await.unwrap();
         let log = storage.open_log("log").await.unwrap();
         for byte in 1..10 {
@@ -91,7 +91,7 @@ mod tests {
     #[tokio::test]
     async fn many_files_share_their_flushes_and_a_failure_is_reported() {
         let (medium, mut files) = (Medium::new(64 << 20), Vec::new());
-        let Some((device, storage)) = ext4_on(&medium) else { return println!("no mounts here") };
+        let (device, storage) = ext4_on(&medium);
         for number in 0..200 {
             files.push(storage.create_data(&number.to_string()).await.unwrap());
         }

@@ -1,8 +1,6 @@
 //! Deliberate breaks of what lockd promises, and of what its users must do: the judges of the simulated worlds must notice
 //! each. Only with the cargo feature `canary`.
 
-#![cfg(feature = "canary")]
-
 use csnap_lockd::broken::Broken;
 use csnap_lockd::canary::Canary as LockdCanary;
 use csnap_lockd::core::canary::Canary as TableCanary;

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use super::cluster::{Cluster, binary, changed, is_alive, signal, wait_until};
-use super::failover::Fio;
+use super::cluster::{Cluster, binary, changed, is_alive, lockd_pid, signal, wait_until};
+use super::fio::Fio;
 use super::flusher::Flusher;
 use super::guest::Story;
 use super::nbd::Nbd;
@@ -62,12 +62,6 @@ fn the_server_serves_on_while_lockd_is_away() {
     guest.wait_for(100);
     guest.stop_and_verify();
     fio.verified();
-}
-
-/// As the agents know it; absent while they cannot reach it.
-pub(crate) fn lockd_pid(cluster: &Cluster) -> Option<u32> {
-    let pid = cluster.status()["lockd"]["members"][0]["pid"].as_u64()?;
-    u32::try_from(pid).ok()
 }
 
 #[test]

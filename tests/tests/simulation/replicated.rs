@@ -10,9 +10,7 @@ use csnap_tests::plan::StoreFault::{
 };
 use csnap_tests::plan::{Plan, StoreFault};
 
-fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
-}
+use crate::number;
 
 fn break_no_law(count: u64, shape: fn(Plan) -> Plan, states: &[&str]) {
     let (first, seeds, trace) = (

@@ -2,8 +2,6 @@
 //! campaign that cannot fail shows nothing. The worlds of a canary are shaped so that its rule matters often; the checks
 //! are those of every world. Only with the cargo feature `canary`.
 
-#![cfg(feature = "canary")]
-
 use std::time::Duration;
 
 use csnap_client::core::{Canaries as ClientCanaries, Canary as ClientCanary};

@@ -5,9 +5,7 @@
 use csnap_tests::mutex;
 use csnap_tests::plan::{Canaries, Plan};
 
-fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
-}
+use crate::number;
 
 #[test]
 fn terms_never_decrease_and_no_acknowledged_append_is_lost() {

@@ -4,9 +4,7 @@
 use csnap_tests::campaign::{self, Report};
 use csnap_tests::plan::Plan;
 
-fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
-}
+use crate::number;
 
 /// Worlds in which every named state must be reached.
 const WORLDS: u64 = 200;
@@ -19,7 +17,7 @@ fn run(worlds: u64, shape: fn(Plan) -> Plan) -> Report {
     for failure in &report.failures {
         println!("seed {}: {}", failure.seed, failure.what);
         println!(
-            "  alone: CSNAP_SEEDS=1 CSNAP_SEED_FIRST={} CSNAP_TRACE=1 cargo test -p csnap-tests --test simulation -- --nocapture",
+            "  alone: CSNAP_SEEDS=1 CSNAP_SEED_FIRST={} CSNAP_TRACE=1 ./test --no-capture clusters::",
             failure.seed
         );
     }

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use super::clients::{must, path};
 use super::cluster::{Cluster, wait_until};
-use super::failover::Fio;
+use super::fio::Fio;
 use super::nbd::Nbd;
+use super::programs::{must, path};
 use super::writer::Writer;
 
 const BLOCKS: u64 = 8192;
