@@ -5,8 +5,7 @@
 //! `shell`) moves events between it and the world; [`etcd`] is lockd's part played by etcd; [`config`] is the node's
 //! one configuration file.
 //!
-//! This is an inner crate of csnap. Programs should use the crate `csnap` instead. Released items here keep working, except that a wire
-//! message or a journal record may gain a variant.
+//! This is an inner crate of csnap. Programs should use the crate `csnap` instead.
 
 pub mod core;
 pub mod etcd;

@@ -183,7 +183,7 @@ fn backend(io: Io) -> Backend {
 pub(crate) fn lockd(daemon: &Daemon) -> anyhow::Result<()> {
     let (text, _) = read(daemon)?;
     let config = LockdConfig::parse(&text, &daemon.config)?;
-    block_on(async { csnap_lockd::shell::run(config, ready_until(shutdown()?)).await })
+    block_on(async { csnap_lockd::shell::run(config, Box::pin(ready_until(shutdown()?))).await })
 }
 
 /// `csnap store --config`
@@ -193,7 +193,7 @@ pub(crate) fn store(store: &crate::args::Store) -> anyhow::Result<()> {
     let _ = rustix::process::configure_io_flusher_behavior(true);
     let config = StoreConfig::parse(&read(&daemon)?.0, &daemon.config)?;
     csnap_host::machine::replica_dir::claim(&daemon.config, &config.dir)?;
-    block_on(async { csnap_store::shell::run_boxed(config, Box::pin(ready_until(shutdown()?))).await })
+    block_on(async { csnap_store::shell::run(config, Box::pin(ready_until(shutdown()?))).await })
 }
 
 /// `csnap host`

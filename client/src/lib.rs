@@ -5,8 +5,7 @@
 //! - `files`: the data path, on any storage driver (feature `shell`, as what follows);
 //! - `shell`: sockets and tasks, and the API: [`Volume`] for exporters and the command line, [`Operator`] for operators.
 //!
-//! This is an inner crate of csnap. Programs should use the crate `csnap` instead. Released items here keep working, except that a wire
-//! message or a journal record may gain a variant.
+//! This is an inner crate of csnap. Programs should use the crate `csnap` instead.
 
 pub mod changes;
 pub mod core;

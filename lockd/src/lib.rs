@@ -10,8 +10,7 @@
 //! - [`shell`]: the daemon (feature `shell`);
 //! - [`client`]: the other half of the conversation, for agents.
 //!
-//! This is an inner crate of csnap. Programs should use the crate `csnap` instead. Released items here keep working, except that a wire
-//! message or a journal record may gain a variant.
+//! This is an inner crate of csnap. Programs should use the crate `csnap` instead.
 
 pub mod broken;
 pub mod canary;

@@ -21,8 +21,7 @@
 //! *Architecture Invariant*: decoding never panics and never allocates more than a frame may hold
 //! ([`limits::FRAME_BYTES_MAX`]), whatever the bytes are.
 //!
-//! This is an inner crate of csnap. Programs should use the crate `csnap` instead. Released items here keep working, except that a wire
-//! message or a journal record may gain a variant.
+//! This is an inner crate of csnap. Programs should use the crate `csnap` instead.
 
 pub mod access;
 pub mod adoption;

@@ -13,8 +13,7 @@
 //! - after a failed sync nothing is known of what was written since the last good one; it is never retried. A failed
 //!   sync of a directory may be anybody's: who has it open is told by the next sync of his own.
 //!
-//! This is an inner crate of csnap. Programs should use the crate `csnap` instead. Released items here keep working, except that a wire
-//! message or a journal record may gain a variant.
+//! This is an inner crate of csnap. Programs should use the crate `csnap` instead.
 
 use std::future::Future;
 

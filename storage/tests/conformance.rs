@@ -441,7 +441,10 @@ mod on {
                 let config = StoreConfig { journal_bytes: 64 << 20, ..config };
                 scope.spawn(move || {
                     runtime()
-                        .block_on(csnap_store::shell::run(config, async { _ = stopped.changed().await }))
+                        .block_on(csnap_store::shell::run(
+                            config,
+                            Box::pin(async move { _ = stopped.changed().await }),
+                        ))
                         .unwrap()
                 });
             }

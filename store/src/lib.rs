@@ -12,8 +12,7 @@
 //! - a replica has everything that it ever acknowledged, or it does not vote. Any doubt gives it a new id, as a new disk gets one, so it
 //!   cannot contradict what it promised.
 //!
-//! This is an inner crate of csnap. Programs should use the crate `csnap` instead. Released items here keep working, except that a wire
-//! message or a journal record may gain a variant.
+//! This is an inner crate of csnap. Programs should use the crate `csnap` instead.
 
 #[cfg(feature = "canary")]
 pub mod canary;

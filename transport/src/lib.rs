@@ -18,8 +18,7 @@
 //! *Architecture Invariant*: bytes leave the machine encrypted or not at all. Both ways onto a network, [`check_listen`]
 //! and `dial`, refuse an address that other machines reach while there is no certificate.
 //!
-//! This is an inner crate of csnap. Programs should use the crate `csnap` instead. Released items here keep working, except that a wire
-//! message or a journal record may gain a variant.
+//! This is an inner crate of csnap. Programs should use the crate `csnap` instead.
 
 mod address;
 #[cfg(feature = "issue")]
@@ -62,6 +61,8 @@ pub mod relay;
 pub mod rendezvous;
 #[cfg(feature = "shell")]
 mod revocation;
+#[cfg(feature = "shell")]
+pub mod runtime;
 #[cfg(feature = "shell")]
 pub mod secret;
 #[cfg(feature = "shell")]

@@ -36,6 +36,3 @@ pub use operator::{Operator, OperatorError, SessionTicket};
 pub use room::HELD_BYTES_MAX;
 pub use spare::SpareHead;
 pub use volume::{Attempt, Volume};
-
-/// The most threads that one attachment uses for its disk. It needs few where io_uring is available.
-pub const DISK_THREADS_MAX: usize = csnap_storage::posix::VOLUME_OPERATIONS_MAX;

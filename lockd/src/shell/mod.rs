@@ -30,7 +30,7 @@ use csnap_control::lockd::greeting;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::SocketAddr;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -79,23 +79,26 @@ enum Event {
 
 type Events = mpsc::Sender<Event>;
 
-/// Runs until `shutdown`, which needs no farewell: what was answered is durable.
+/// Runs until `shutdown`. It fails if the directory is in use, damaged or of another version, an address is taken, or a write fails.
 ///
-/// # Errors
-/// When the directory is in use, damaged or of another version, an address cannot be had, or a write fails.
-pub async fn run(config: LockdConfig, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
+/// The future is boxed so that it is compiled here, with this crate's optimisation, and not in the crate that awaits it.
+#[must_use]
+pub fn run(
+    config: LockdConfig,
+    shutdown: Pin<Box<dyn Future<Output = ()>>>,
+) -> Pin<Box<dyn Future<Output = anyhow::Result<()>>>> {
     let local = tokio::task::LocalSet::new();
-    let all = async {
+    let all = async move {
         let mut daemon = Daemon::start(&config).await?;
         tokio::select! {
             result = daemon.serve() => result,
-            () = pin!(shutdown) => {
+            () = shutdown => {
                 info!("stopped");
                 Ok(())
             }
         }
     };
-    local.run_until(all).await
+    Box::pin(async move { local.run_until(all).await })
 }
 
 type Log = ReplicaLog<PosixStorage>;

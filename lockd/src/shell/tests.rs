@@ -48,7 +48,7 @@ pub(super) async fn start_with(config: LockdConfig) -> anyhow::Result<Running> {
     let written = |path: PathBuf| fs::metadata(path).and_then(|m| m.modified()).ok();
     let before = written(path.clone());
     let thread = std::thread::spawn(move || {
-        let result = runtime().block_on(run(config, async { drop(stopped.await) }));
+        let result = runtime().block_on(run(config, Box::pin(async { drop(stopped.await) })));
         let _ = ended.send(());
         result
     });

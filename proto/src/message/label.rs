@@ -14,10 +14,6 @@ pub type Labels = BTreeMap<String, String>;
 /// A volume, or one of its snapshots.
 pub type ObjectId = (VolumeId, Option<Epoch>);
 
-/// The key whose value names the node that has a volume as an exclusive kernel device. The device reconnects only while that is so. The
-/// server removes the label when the volume may no longer be as that node's kernel remembers it.
-pub const RESERVATION: &str = "csnap/device";
-
 /// Keys with this prefix are csnap's own. They do not count towards the user's labels.
 pub const RESERVED: &str = "csnap/";
 

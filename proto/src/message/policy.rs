@@ -1,8 +1,4 @@
 //! Schedules, holds, limits, damage marks and the history: what operators ask about them, and what the server answers.
-//!
-//! A server accepts changes only in a pool with [`Feature::Policies`](crate::Feature::Policies). An older server closes the connection at
-//! any of these requests. The same holds for the [extended](PolicyRequest::is_extended) requests and
-//! [`Feature::ExtendedPolicies`](crate::Feature::ExtendedPolicies).
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -379,24 +375,6 @@ pub enum PolicyRequest {
 pub type FreezeId = (Term, u64);
 
 impl PolicyRequest {
-    /// Whether only a server that knows [`Feature::ExtendedPolicies`](crate::Feature::ExtendedPolicies) understands it.
-    #[must_use]
-    pub fn is_extended(&self) -> bool {
-        !matches!(
-            self,
-            Self::Introduce { .. }
-                | Self::ScheduleSet { .. }
-                | Self::ScheduleRemove { .. }
-                | Self::ScheduleList { .. }
-                | Self::Hold { .. }
-                | Self::Verified { .. }
-                | Self::MarkedList { .. }
-                | Self::Limit { .. }
-                | Self::UsageList { .. }
-                | Self::History { .. }
-        )
-    }
-
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         match self {
             Self::Introduce { user } if user.len() > NAME_BYTES_MAX => Err("length of a user's name"),

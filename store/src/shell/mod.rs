@@ -50,20 +50,18 @@ const EVENTS_MAX: usize = 1024;
 
 type Opened = (Rc<Disk<PosixStorage>>, Store);
 
-/// As [`run`], but compiled with this crate's optimisation. The body of an `async fn` is compiled with that of the crate that awaits it.
-#[doc(hidden)]
-pub fn run_boxed(
+/// Runs a store until `shutdown` ends. It fails if it cannot start; a disk that fails later does not end it.
+///
+/// The future is boxed so that it is compiled here, with this crate's optimisation, and not in the crate that awaits it.
+#[must_use]
+pub fn run(
     config: StoreConfig,
     shutdown: LocalBoxFuture<'static, ()>,
 ) -> LocalBoxFuture<'static, anyhow::Result<()>> {
-    Box::pin(run(config, shutdown))
+    Box::pin(run_until(config, shutdown))
 }
 
-/// Runs a store until `shutdown` ends.
-///
-/// # Errors
-/// If it cannot start. A disk that fails later does not end it.
-pub async fn run(config: StoreConfig, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
+async fn run_until(config: StoreConfig, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
     let tls = config.tls.as_ref().map(Tls::load).transpose().map_err(anyhow::Error::msg)?;
     if let Some(own) = tls.as_ref().map(|tls| tls.own().caller) {
         ensure!(
