@@ -166,16 +166,16 @@ pub fn cure_for(error: &anyhow::Error) -> &'static str {
     }
 }
 
-/// What the binaries of all live nodes understand. An agent that predates the question counts as one node that understands nothing.
+/// What the binaries of all live nodes understand. Fails unless the agent knows which nodes are live.
 pub async fn supported(socket: &Path) -> anyhow::Result<Vec<(Name, NodeFeatures)>> {
-    match ask(socket, ToAgent::Supported, REQUEST_WITHIN).await {
-        Ok(FromAgent::Supported(nodes)) => Ok(nodes),
-        Ok(FromAgent::Failed { reason }) => bail!("{reason}"),
-        _ => Ok(vec![(status(socket).await?.node, NodeFeatures::default())]),
+    match ask(socket, ToAgent::Supported, REQUEST_WITHIN).await? {
+        FromAgent::Supported(nodes) => Ok(nodes),
+        FromAgent::Failed { reason } => bail!("{reason}"),
+        _ => bail!("unexpected reply from the agent at {}", socket.display()),
     }
 }
 
-/// An agent of an older release hangs up at this question.
+/// What the agent knows of the binaries of all live nodes.
 pub async fn details(socket: &Path, within: Duration) -> anyhow::Result<AgentDetails> {
     match ask(socket, ToAgent::Details, within).await? {
         FromAgent::Details(details) => Ok(details),
@@ -185,15 +185,8 @@ pub async fn details(socket: &Path, within: Duration) -> anyhow::Result<AgentDet
 
 /// Fails while any agent, and so any server, does not know the feature.
 pub async fn require(socket: &Path, feature: Feature) -> anyhow::Result<()> {
-    let older = match details(socket, LAST_RESORT_WITHIN).await {
-        Ok(details) => details
-            .nodes
-            .into_iter()
-            .find(|(_, features, _)| !features.agent.has(feature))
-            .map(|(node, ..)| node),
-        Err(_) => Some(status(socket).await?.node),
-    };
-    match older {
+    let nodes = details(socket, LAST_RESORT_WITHIN).await?.nodes;
+    match nodes.into_iter().find(|(_, features, _)| !features.agent.has(feature)).map(|(node, ..)| node) {
         Some(node) => fail!(
             Unavailable,
             "the agent of {node} is of an older release; upgrade and restart it, then try again"

@@ -23,7 +23,7 @@ enum Failure {
 }
 
 impl Failure {
-    /// Released stores send only the text.
+    /// A store sends only the text.
     fn of(text: &str) -> Self {
         match text {
             OF_ANOTHER_POOL => Self::OtherPool,

@@ -1,6 +1,5 @@
 //! The error type, and the stable code of every cause.
 
-use std::fmt;
 use std::io::ErrorKind;
 
 use csnap_client::{OperatorError, RequestError};
@@ -16,9 +15,10 @@ use crate::consent::Loss;
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The kind of an error. These are the codes of `csnap --json`, and none is ever renamed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
+#[strum(serialize_all = "snake_case")]
 pub enum Code {
     /// A command line is wrong. This crate never returns it.
     Usage,
@@ -52,21 +52,7 @@ impl Code {
     /// As `--json` prints it, such as `not_found`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Usage => "usage",
-            Self::Invalid => "invalid",
-            Self::NotFound => "not_found",
-            Self::Exists => "exists",
-            Self::Busy => "busy",
-            Self::NoSpace => "no_space",
-            Self::Denied => "denied",
-            Self::TimedOut => "timed_out",
-            Self::Unavailable => "unavailable",
-            Self::Io => "io",
-            Self::Damaged => "damaged",
-            Self::Failed => "failed",
-            Self::NeedsConsent => "needs_consent",
-        }
+        self.into()
     }
 }
 
@@ -89,7 +75,8 @@ pub enum Reason {
 }
 
 /// A failure: a code for programs, and one line for people that says what failed, why, and what to do.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct Error {
     code: Code,
     message: String,
@@ -157,14 +144,6 @@ impl Error {
         self.code
     }
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for Error {}
 
 impl From<NameError> for Error {
     fn from(error: NameError) -> Self {

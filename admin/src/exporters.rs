@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use csnap_control::exporter::{ExportStats, ExporterStats, longest_waits, stats};
+use csnap_control::exporter::{ExporterStats, longest_waits, stats};
 use csnap_proto::message::local::{ExporterTrouble, ToAgent};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -30,22 +30,9 @@ pub async fn watch(agent: PathBuf) {
 }
 
 async fn trouble(agent: &Path) -> Option<ExporterTrouble> {
-    let exports = exporter_stats(agent).await?.exports;
-    if exports.iter().any(is_fenced) {
-        return Some(ExporterTrouble::Fenced);
-    }
     let waits = timeout(ANSWER_WITHIN, longest_waits(agent)).await.ok()?.ok()?;
     let hung = waits.into_iter().filter(|(_, seconds)| *seconds >= WAIT_SECONDS_MAX);
     hung.map(|(target, _)| target).min().map(ExporterTrouble::RequestHangs)
-}
-
-/// An exporter of an older release stays fenced, and reports that only in the text of a failure.
-/// The storage's fence lasts as long as the process, and the server's only as long as the attachment.
-pub fn is_fenced(export: &ExportStats) -> bool {
-    export.last_failure.as_ref().is_some_and(|(seconds, why)| {
-        why.contains("process was fenced")
-            || why.contains("its node was fenced") && export.is_attached && *seconds < FAILURE_SECONDS
-    })
 }
 
 pub async fn exporter_stats(agent: &Path) -> Option<ExporterStats> {

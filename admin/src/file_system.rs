@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use csnap_storage::posix::mounts;
+use parking_lot::Mutex;
 
 use crate::process::on_thread;
 
@@ -26,7 +26,7 @@ impl FileSystem {
     pub async fn of(pool: &Path) -> Option<Self> {
         /// A mount that hangs keeps one thread, however often it is asked.
         static ASKED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-        let (asked, pool) = (|| ASKED.lock().unwrap_or_else(PoisonError::into_inner), pool.to_owned());
+        let (asked, pool) = (|| ASKED.lock(), pool.to_owned());
         if !asked().insert(pool.clone()) {
             return None;
         }

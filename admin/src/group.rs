@@ -166,6 +166,11 @@ impl Gathered {
         self.leader_view().map_or(!apart, member)
     }
 
+    /// The replicas that belong to the group.
+    pub fn members(&self) -> Vec<ReplicaView> {
+        self.replicas().into_iter().filter(|one| self.is_member(one.replica)).collect()
+    }
+
     /// What a replica does, in a word.
     pub fn state(&self, one: &ReplicaView) -> &'static str {
         let leads = self.leader().is_some_and(|leader| leader.replica == one.replica);

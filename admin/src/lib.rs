@@ -20,7 +20,6 @@ pub mod lockds;
 pub mod pool;
 mod pool_name;
 pub mod process;
-pub mod random;
 pub mod scrub;
 pub mod store_orders;
 pub mod stores;

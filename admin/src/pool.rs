@@ -13,10 +13,10 @@ use csnap_storage::posix::probe::{self, Report, Verdict};
 use csnap_storage::posix::{Backend, PosixOptions, directory};
 use csnap_storage::rados::{self, RadosStorage};
 use csnap_storage::replicated::ReplicatedStorage;
+use csnap_transport::os::draw;
 
 use super::agents;
 use super::process::notice;
-use super::random::draw;
 use super::stores::Stores;
 use crate::error::fail;
 
@@ -81,7 +81,7 @@ pub async fn create(
     {
         rados.prepare().await?;
     }
-    let toml = PoolToml::for_storage(PoolId(draw()?), shared, report.capabilities);
+    let toml = PoolToml::for_storage(PoolId(draw()), shared, report.capabilities);
     Ok((create_pool(storage, &toml).await?, report))
 }
 

@@ -1,6 +1,5 @@
 //! The name of a pool within its cluster.
 
-use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -12,8 +11,22 @@ const BYTES_MAX: usize = 24;
 const FIRST: &str = "default";
 
 /// It can be part of a path, a URI and a systemd unit without escapes. The first pool sorts first.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    derive_more::Display,
+    derive_more::Debug,
+)]
 #[serde(try_from = "String", into = "String")]
+#[display("{}", self.as_str())]
+#[debug("{:?}", self.as_str())]
 pub struct PoolName([u8; BYTES_MAX]);
 
 impl PoolName {
@@ -53,31 +66,7 @@ impl FromStr for PoolName {
     }
 }
 
-impl fmt::Display for PoolName {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(self.as_str())
-    }
-}
-
-impl fmt::Debug for PoolName {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.as_str().fmt(formatter)
-    }
-}
-
-impl TryFrom<String> for PoolName {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
-    }
-}
-
-impl From<PoolName> for String {
-    fn from(name: PoolName) -> Self {
-        name.to_string()
-    }
-}
+csnap_proto::stored_as_text!(PoolName);
 
 #[cfg(test)]
 mod tests {

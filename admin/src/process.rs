@@ -19,8 +19,7 @@ pub fn notice(text: impl Display) {
 }
 
 pub fn block_on(daemon: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start")?;
+    let runtime = csnap_transport::runtime::new().context("cannot start")?;
     let mut result = Ok(());
     csnap_transport::runtime::block_on(&runtime, std::pin::pin!(async { result = daemon.await }));
     runtime.shutdown_background();

@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use csnap_control::store::StoreConfig;
-use csnap_control::store::{Condition, MemberView, OF_ANOTHER_POOL, Order, Response, Role, Upkeep, View};
+use csnap_control::store::{
+    Condition, MemberView, OF_ANOTHER_POOL, Order, Response, Role, StoreConfig, Upkeep, View,
+};
 use csnap_proto::Name;
 use csnap_storage::pool::Location;
 use csnap_storage::replicated::protocol::{OF_SEVERAL_POOLS, Party, REPLICAS_MAX, most_named};
@@ -208,7 +209,7 @@ async fn count_data_in_resyncs(view: &mut View) {
     }
 }
 
-/// `None` for a store of an older release.
+/// `None` for a store that does not answer.
 async fn upkeep_of(member: &MemberView) -> Option<(Name, Upkeep)> {
     match timeout(SHOW_WITHIN, async { Line::to(member.address).await?.ask(&Order::Upkeep).await }).await {
         Ok(Ok(Response::Upkeep(upkeep))) => Some((member.node.clone(), upkeep)),
@@ -322,15 +323,6 @@ pub fn is_overfilled(member: &MemberView) -> bool {
     member.replica.as_ref().is_some_and(|replica| replica.free_bytes == 0)
 }
 
-pub fn word_for(role: Role) -> &'static str {
-    match role {
-        Role::Leader => "leader",
-        Role::Follower => "follower",
-        Role::Resyncing => "resyncing",
-        Role::Away => "away",
-    }
-}
-
 /// One line, for `csnap status`.
 pub fn summary(survey: &Survey) -> String {
     if let Some(why) = survey.outage() {
@@ -339,7 +331,7 @@ pub fn summary(survey: &Survey) -> String {
     let state = |member: &MemberView| {
         let lag = (member.role != Role::Leader && member.lag_entries > 0)
             .then(|| format!(" ({} behind)", member.lag_entries));
-        format!("{} {}{}", member.node, word_for(member.role), lag.unwrap_or_default())
+        format!("{} {}{}", member.node, member.role, lag.unwrap_or_default())
     };
     survey.members().iter().map(state).collect::<Vec<_>>().join(", ")
 }

@@ -4,8 +4,6 @@
 //! server child and the command line talk to it on one unix socket. [`core`] decides and is pure; `shell` (feature
 //! `shell`) moves events between it and the world; [`etcd`] is lockd's part played by etcd; [`config`] is the node's
 //! one configuration file.
-//!
-//! This is an inner crate of csnap. Programs should use the crate `csnap` instead.
 
 pub mod core;
 pub mod etcd;

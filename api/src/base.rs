@@ -39,14 +39,9 @@ pub(crate) async fn keep_for_schedule(
     repository: &Name,
     snapshots: &[(VolumeId, Epoch)],
 ) -> anyhow::Result<()> {
+    let key = format!("{KEEP}{}", owner_for(repository));
     for &(volume, epoch) in snapshots {
-        label::set(
-            session,
-            (volume, Some(epoch)),
-            format!("{KEEP}{}", owner_for(repository)),
-            Some(FOR_SCHEDULE.to_owned()),
-        )
-        .await?;
+        label::set(session, (volume, Some(epoch)), key.clone(), Some(FOR_SCHEDULE.to_owned())).await?;
     }
     Ok(())
 }

@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use csnap_admin::{agents, installed, lockds, stores};
 use csnap_proto::message::operate::OperatorRequest;
 
 use crate::error::Result;
 use crate::event::{Event, Events};
 use crate::session::Session;
-use csnap_admin::{agents, installed, lockds, stores};
 
 /// A csnap cluster, reached through this host's agent. A handle is for one [pool](Self::pool).
 ///

@@ -1,6 +1,7 @@
 //! Creates empty volumes and clones.
 
 use anyhow::Context;
+use csnap_admin::pool;
 use csnap_proto::message::label::Creation;
 use csnap_proto::message::operate::{Source, VolumeInfo};
 use csnap_proto::message::volume::Head;
@@ -14,7 +15,6 @@ use crate::label::{self, Labels};
 use crate::sector;
 use crate::session::{Session, expect_snapshot};
 use crate::volume::{Layout, Volume};
-use csnap_admin::pool;
 
 /// The settings of a new volume.
 ///

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::Context;
+use csnap_admin::agents;
 use csnap_proto::limits::{SNAPSHOTS_PER_CREATE_MAX, SNAPSHOTS_PER_DELETE_MAX};
 use csnap_proto::message::label::SECTOR;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo};
@@ -17,7 +18,6 @@ use crate::selector::SnapshotRange;
 use crate::session::{Session, live, unexpected};
 use crate::trash::TrashEntry;
 use crate::{label, sector};
-use csnap_admin::agents;
 
 /// The settings of a delete.
 #[derive(Clone, Debug, Default)]
@@ -328,19 +328,14 @@ async fn delete_each(
     let mut deleted = Deleted::default();
     while !left.is_empty() {
         let targets = &left[..left.len().min(SNAPSHOTS_PER_DELETE_MAX)];
-        let request = match targets {
-            // A server of an older release knows only this request.
-            [target] => OperatorRequest::SnapshotDelete { target: target.clone(), force },
-            _ => OperatorRequest::SnapshotsDelete { targets: targets.to_vec(), force },
-        };
+        let request = OperatorRequest::SnapshotsDelete { targets: targets.to_vec(), force };
         let (done, renamed) = match unless_missing(session.request(request).await, if_exists)? {
             // One of them was deleted meanwhile, and those before it are deleted now. So the first is gone.
             None => {
                 left = &left[1..];
                 continue;
             }
-            Some(OperatorReply::Done) => (1, Vec::new()),
-            Some(OperatorReply::Snapshot(renamed)) => (1, vec![(targets[0].clone(), renamed.target)]),
+
             Some(OperatorReply::Renamed(renamed)) => (targets.len(), renamed),
             Some(OperatorReply::Partly { done, renamed })
                 if (1..targets.len()).contains(&(done as usize)) =>

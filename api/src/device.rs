@@ -1,11 +1,11 @@
 //! Kernel devices that this node's device service keeps connected.
 
+use csnap_admin::devices::{self, Request};
 use csnap_proto::Target;
 
 use crate::cluster::Cluster;
 use crate::error::Result;
 use crate::node::Sharing;
-use csnap_admin::devices::{self, Request};
 
 pub use csnap_admin::devices::Device;
 

@@ -1,6 +1,5 @@
 //! Progress and warnings of operations.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -25,18 +24,13 @@ pub enum Event<'a> {
 }
 
 /// The caller's event handler.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Events")]
 pub(crate) struct Events(pub(crate) Arc<dyn Fn(Event<'_>) + Send + Sync>);
 
 impl Default for Events {
     fn default() -> Self {
         Self(Arc::new(|_| {}))
-    }
-}
-
-impl fmt::Debug for Events {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("Events")
     }
 }
 

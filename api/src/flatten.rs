@@ -4,6 +4,7 @@
 //! file until all of the data is durable and the server has been told. So an interrupted run changes nothing.
 
 use anyhow::bail;
+use csnap_admin::text;
 use csnap_client::{Changed, SpareHead, Volume};
 use csnap_proto::Name;
 use csnap_proto::blob::is_zero;
@@ -18,7 +19,6 @@ use crate::event::Events;
 use crate::session::{Session, live};
 use crate::sparse;
 use crate::verify::snapshots_without_checksums;
-use csnap_admin::text;
 
 impl Cluster {
     /// Copies the data that a clone shares with its parent, which it then no longer needs. The clone can stay attached, and keeps its

@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
+use csnap_admin::{agents, devices};
 use csnap_control::exporter::opened_names;
 use csnap_proto::message::operate::OperatorReply;
 use csnap_proto::message::policy::{
@@ -19,7 +20,6 @@ use tokio::process::{Child, Command};
 
 use crate::event::Events;
 use crate::session::{Session, unexpected};
-use csnap_admin::{agents, devices};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 

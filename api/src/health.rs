@@ -13,6 +13,9 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use csnap_admin::exporters::FAILURE_SECONDS;
+use csnap_admin::installed::command_for;
+use csnap_admin::{Cure, text};
 use csnap_proto::Name;
 use csnap_proto::message::label::{DRAFT, DRAFT_OF, RESTORED};
 
@@ -25,9 +28,6 @@ use crate::repo::{self, LastBackup, LastVerification};
 use crate::schedule::Schedule;
 use crate::status::{Agent, NodeState};
 use crate::volume::Volume;
-use csnap_admin::exporters::{FAILURE_SECONDS, is_fenced};
-use csnap_admin::installed::command_for;
-use csnap_admin::{Cure, text};
 
 /// A cluster without a server gets this long to finish a failover before it counts as down.
 const FAILOVER_WITHIN: Duration = Duration::from_secs(3);
@@ -36,11 +36,10 @@ const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// A pool or a replica's disk is nearly full with fewer than this many bytes free.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
-const FENCED_CURE: &str = "stop that node's guests, and send its exporter SIGTERM";
-
 /// How bad a problem is. The number is the exit status of `csnap health`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
 #[non_exhaustive]
+#[strum(serialize_all = "lowercase")]
 pub enum Severity {
     /// Nothing is wrong.
     Ok = 0,
@@ -56,12 +55,7 @@ impl Severity {
     /// `ok`, `warning`, `down` or `unknown`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Ok => "ok",
-            Self::Warning => "warning",
-            Self::Down => "down",
-            Self::Unknown => "unknown",
-        }
+        self.into()
     }
 }
 
@@ -389,21 +383,15 @@ fn damage(seen: &Observation) -> Vec<Finding> {
         .collect();
     for node in &seen.local {
         for export in node.exporter.iter().flat_map(|exporter| &exporter.exports) {
-            if let Some((seconds, why)) = export
-                .last_failure
-                .as_ref()
-                .filter(|(seconds, _)| *seconds < FAILURE_SECONDS || is_fenced(export))
+            if let Some((seconds, why)) =
+                export.last_failure.as_ref().filter(|(seconds, _)| *seconds < FAILURE_SECONDS)
             {
                 found.push(warning(
                     format!(
                         "a request to {} on node {} failed {seconds} s ago: {why}",
                         export.target, node.name
                     ),
-                    if is_fenced(export) {
-                        FENCED_CURE.into()
-                    } else {
-                        Cure::csnap("check the storage, and run", "scrub")
-                    },
+                    Cure::csnap("check the storage, and run", "scrub"),
                 ));
             }
         }

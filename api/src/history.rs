@@ -2,12 +2,12 @@
 
 use std::time::SystemTime;
 
+use csnap_admin::text::system_time;
 use csnap_proto::Name;
 use csnap_proto::message::policy::{self, PolicyReply, PolicyRequest};
 
 use crate::cluster::Cluster;
 use crate::error::Result;
-use csnap_admin::text::system_time;
 
 /// One change to the pool.
 #[derive(Clone, Debug)]

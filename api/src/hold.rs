@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use csnap_admin::text;
 use csnap_proto::message::policy::{Held, PolicyReply, PolicyRequest};
 use csnap_proto::{Name, Target};
 
 use crate::cluster::Cluster;
 use crate::error::Result;
 use crate::session::{Session, expect_snapshot};
-use csnap_admin::text;
 
 /// The owner of a hold for which none was named.
 pub const DEFAULT_OWNER: &str = "default";
@@ -74,7 +74,7 @@ async fn set(session: &mut Session, targets: &[Target], owner: &Name, is_held: b
     }
     for target in targets.iter().cloned() {
         let request = match target.snapshot {
-            // Earlier releases and their pools have only this hold.
+            // The default owner's hold on a snapshot is stored as one of the snapshot's marks.
             Some(_) if owner.as_str() == DEFAULT_OWNER => PolicyRequest::Hold { target, is_held },
             _ => PolicyRequest::HoldAs { target, owner: owner.clone(), is_held },
         };

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
+use csnap_admin::pool;
 use csnap_client::{ClientConfig, Volume as Attached};
 use csnap_proto::message::label::SECTOR_BYTES_DEFAULT;
 use csnap_proto::message::operate::{self, OperatorRequest, VolumeInfo};
@@ -27,7 +28,6 @@ use crate::resize::resize_detached;
 use crate::session::{Session, expect_snapshot, live};
 use crate::volume::{Layout, Volume};
 use crate::{label, sector, sparse};
-use csnap_admin::pool;
 
 /// The parts of an image may be as small as a block.
 const WRITES_AT_ONCE: usize = 32;

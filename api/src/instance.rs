@@ -5,15 +5,16 @@
 //!
 //! Invariant: an id is reused only after the server has ended the session that had it, or has refused that session.
 
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use csnap_client::Operator;
 use csnap_proto::InstanceId;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use csnap_admin::random::draw;
+use csnap_transport::os::draw;
 
 /// By then the server has ended an absent operator's session itself.
 const END_WITHIN: Duration = Duration::from_secs(600);
@@ -23,7 +24,7 @@ static IDLE: Mutex<Vec<InstanceId>> = Mutex::new(Vec::new());
 /// The id of every open [`Disk`](crate::Disk) of this process. No operation uses it.
 pub(crate) fn of_disks() -> anyhow::Result<InstanceId> {
     static ID: OnceLock<InstanceId> = OnceLock::new();
-    let drawn = InstanceId(draw()?);
+    let drawn = InstanceId(draw());
     Ok(*ID.get_or_init(|| drawn))
 }
 
@@ -38,8 +39,8 @@ pub(crate) struct Instance {
 
 impl Instance {
     pub(crate) fn new(operator: impl FnOnce(InstanceId) -> anyhow::Result<Operator>) -> anyhow::Result<Self> {
-        let idle = IDLE.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        let id = idle.map_or_else(|| draw().map(InstanceId), Ok)?;
+        let idle = IDLE.lock().pop();
+        let id = idle.unwrap_or_else(|| InstanceId(draw()));
         Ok(Self { id, operator: Some(operator(id)?), is_used: false })
     }
 
@@ -51,7 +52,7 @@ impl Instance {
     /// Returns the task that ends the session, if one is needed.
     pub(crate) fn end(&mut self) -> Option<JoinHandle<()>> {
         let (operator, id) = (self.operator.take()?, self.id);
-        let recycle = move || IDLE.lock().unwrap_or_else(PoisonError::into_inner).push(id);
+        let recycle = move || IDLE.lock().push(id);
         if !self.is_used {
             recycle();
             return None;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::bail;
+use csnap_admin::{agents, pool, text};
 use csnap_control::node::PRIORITY_MAX;
 use csnap_proto::message::local::{PRIORITY_AUTO, ToAgent};
 use csnap_proto::message::operate::{Fenced, OperatorRequest};
@@ -11,7 +12,6 @@ use csnap_proto::{Feature, Features, GUEST, Name, RECONNECT, Target};
 use crate::cluster::Cluster;
 use crate::error::{Result, fail};
 use crate::session::Session;
-use csnap_admin::{agents, pool, text};
 
 /// An exporter answers only after a handover that is under way.
 const SOCKET_WITHIN: Duration = Duration::from_secs(40);

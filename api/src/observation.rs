@@ -4,7 +4,13 @@
 
 #![allow(missing_docs, reason = "unstable")]
 
+use csnap_admin::agents::{self, AgentSocket};
 use csnap_admin::exporters::exporter_stats;
+use csnap_admin::file_system::FileSystem;
+use csnap_admin::hosts::Hosts;
+use csnap_admin::installed::{Installed, command_for};
+use csnap_admin::stores::Stores;
+use csnap_admin::{PoolName, devices, group, lockds};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -26,12 +32,6 @@ use crate::error::unless_missing;
 use crate::schedule::{self, Schedule};
 use crate::session::{Session, live};
 use crate::status::{ServerState, Status};
-use csnap_admin::agents::{self, AgentSocket};
-use csnap_admin::file_system::FileSystem;
-use csnap_admin::hosts::Hosts;
-use csnap_admin::installed::{Installed, command_for};
-use csnap_admin::stores::Stores;
-use csnap_admin::{PoolName, devices, group, lockds};
 
 /// For all questions to the server. Prometheus gives a scrape 10 s.
 const SERVER_WITHIN: Duration = Duration::from_secs(6);

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use csnap_admin::pool;
 use csnap_pool::origin::{self, Owner};
 use csnap_proto::Name;
 use csnap_proto::message::operate::{OperatorRequest, Source, VolumeInfo};
@@ -24,7 +25,6 @@ use crate::sector;
 use crate::session::Session;
 use crate::verify;
 use crate::volume::{Layout, Volume};
-use csnap_admin::pool;
 
 /// The directories with persistent names of devices.
 const DEVICE_NAMES: [&str; 2] = ["/dev/mapper", "/dev/disk/by-id"];

@@ -1,9 +1,9 @@
 //! The guests that volumes belong to.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use anyhow::Context;
+use csnap_admin::agents;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest};
 use csnap_proto::message::owner::{self, Access, Consumer, GuestLoss, OwnedDisk, OwnerReply, OwnerRequest};
 use csnap_proto::{Name, VolumeId};
@@ -13,10 +13,9 @@ use crate::cluster::Cluster;
 use crate::consent::Loss;
 use crate::error::{Result, fail, unless_missing};
 use crate::session::{Session, unexpected};
-use csnap_admin::agents;
 
 /// A guest that a volume belongs to, whether or not it is connected at the moment. It is displayed with its program, pid and node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub struct Owner(owner::Owner);
 
 impl Owner {
@@ -52,12 +51,6 @@ impl Owner {
 
     pub(crate) fn is_exclusive(&self) -> bool {
         self.0.access == Access::Exclusive
-    }
-}
-
-impl fmt::Display for Owner {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(formatter)
     }
 }
 

@@ -7,6 +7,7 @@ mod retention;
 use std::io::Read;
 
 use anyhow::{Context, bail};
+use csnap_admin::pool;
 use csnap_backup::core::Retention;
 use csnap_proto::limits::VOLUME_BYTES_MAX;
 use csnap_proto::message::label::{DRAFT, DRAFT_OF};
@@ -25,7 +26,6 @@ use crate::staging::{Draft, Incoming, Room, Shape, Writer};
 use crate::stream::{Header, Identity, Item, Reader, What};
 use crate::volume::Layout;
 use crate::{diff, label};
-use csnap_admin::pool;
 
 /// The settings of [`Cluster::receive`].
 #[derive(Clone, Debug, Default)]

@@ -13,9 +13,8 @@ use std::collections::BTreeMap;
 
 use anyhow::Context;
 use csnap_backup::shell::millis;
-use csnap_proto::TRANSIT_PREFIX;
 use csnap_proto::message::label::{KEEP, PENDING, RECEIVED, REPOSITORY, RESERVED, RESTORED, SECTOR};
-use csnap_proto::{Name, RequestToken, Target};
+use csnap_proto::{Name, RequestToken, TRANSIT_PREFIX, Target};
 
 use crate::consent::Consent;
 use crate::error::{Code, Reason, Result, code_of, fail};

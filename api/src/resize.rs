@@ -1,5 +1,6 @@
 //! Resizes a volume. It can grow beside its writer. To shrink it, this process becomes its only writer.
 
+use csnap_admin::{pool, text};
 use csnap_client::{ClientConfig, SpareHead, Volume};
 use csnap_proto::Name;
 use csnap_proto::limits::{CHUNK_BYTES_MIN, VOLUME_BYTES_MAX};
@@ -13,7 +14,6 @@ use crate::create::warn_if_unaligned;
 use crate::error::{Result, fail};
 use crate::session::{Session, live};
 use crate::{sector, sparse};
-use csnap_admin::{pool, text};
 
 /// The size that a volume is to have, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

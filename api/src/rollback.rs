@@ -6,9 +6,11 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use csnap_admin::{agents, text};
 use csnap_client::{ClientConfig, Volume};
 use csnap_proto::message::operate::{Attachment, OperatorReply, OperatorRequest, SnapshotInfo};
 use csnap_proto::{Name, RequestToken, Target};
+use csnap_transport::os::draw;
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep};
 
@@ -19,8 +21,6 @@ use crate::error::{Result, fail};
 use crate::resize::{check_not_truncated, resize_detached};
 use crate::session::{OWNERSHIP_ENDS_WITHIN, RETRY_PAUSE, Session, live, unexpected};
 use crate::{diff, owner};
-use csnap_admin::random::draw;
-use csnap_admin::{agents, text};
 
 /// An exporter gets ten seconds to suspend its volume, because it syncs first. Time without a server does not count.
 const SUSPEND_ASKS_MAX: u32 = 2000;
@@ -151,7 +151,7 @@ async fn roll_back(
 /// Returns the undo snapshot, or `None` if the volume has to be copied.
 async fn roll_back_thin(session: &mut Session, target: &Target) -> anyhow::Result<Option<Target>> {
     let to = session.snapshot(target).await?;
-    let (keep, token) = (undo_name(OffsetDateTime::now_utc())?, RequestToken(draw()?));
+    let (keep, token) = (undo_name(OffsetDateTime::now_utc())?, RequestToken(draw()));
     let request = OperatorRequest::VolumeRollback {
         target: target.clone(),
         identity: (to.volume, to.epoch),
@@ -239,7 +239,7 @@ async fn block(session: &mut Session, to: &Volume) -> anyhow::Result<Option<Snap
     let geometry = to.geometry();
     let target = geometry.target.clone();
     let identity = (geometry.volume, geometry.snapshot.context("a snapshot has an epoch")?);
-    let (keep, token) = (undo_name(OffsetDateTime::now_utc())?, RequestToken(draw()?));
+    let (keep, token) = (undo_name(OffsetDateTime::now_utc())?, RequestToken(draw()));
     match session
         .request(OperatorRequest::VolumeRestore { target, identity, anew: true, keep, token })
         .await?

@@ -6,6 +6,7 @@ mod time_of_day;
 
 use std::time::{Duration, SystemTime};
 
+use csnap_admin::text::system_time;
 use csnap_backup::core::Retention;
 use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
 use csnap_proto::message::policy::{
@@ -20,7 +21,6 @@ use crate::consent::Consent;
 use crate::error::{Result, fail, unless_missing};
 use crate::repo::state::dismiss_wanted;
 use crate::session::Session;
-use csnap_admin::text::system_time;
 
 /// How often a schedule takes snapshots, and which of them it keeps. Periods are those of [`ScheduleOptions::at`], and weeks begin on Monday.
 ///
@@ -329,14 +329,7 @@ pub(crate) async fn set(
     rule: policy::Rule,
     options: policy::ScheduleOptions,
 ) -> anyhow::Result<Vec<Schedule>> {
-    let request = match scope.clone() {
-        // Earlier releases and their pools have only this request.
-        policy::Scope::Volumes(volumes) if options == policy::ScheduleOptions::default() => {
-            PolicyRequest::ScheduleSet { volumes, rule }
-        }
-        scope => PolicyRequest::ScheduleSetWith { scope, rule, options },
-    };
-    session.policy(request).await?;
+    session.policy(PolicyRequest::ScheduleSetWith { scope: scope.clone(), rule, options }).await?;
     let mut after = list(session).await?;
     match scope {
         policy::Scope::Pattern(pattern) => {

@@ -4,6 +4,7 @@ use std::str::FromStr;
 use std::time::SystemTime;
 
 use anyhow::Context;
+use csnap_admin::text::{exact_utc, system_time};
 use csnap_client::Moment;
 use csnap_proto::message::operate::SnapshotInfo;
 use csnap_proto::{Name, Target, WallMillis};
@@ -14,7 +15,6 @@ use crate::cluster::Cluster;
 use crate::error::{Code, Error, Result, fail};
 use crate::event::Events;
 use crate::session::{Session, expect_snapshot, live};
-use csnap_admin::text::{exact_utc, system_time};
 
 /// What follows the `@`.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
+use csnap_admin::{agents, pool};
 use csnap_client::{ClientConfig, Operator, OperatorError, ServerSource};
 use csnap_pool::term::PoolToml;
 use csnap_proto::limits::NAME_BYTES_MAX;
@@ -23,7 +24,6 @@ use crate::consent::Consent;
 use crate::error::{Error, Result, fail};
 use crate::event::Events;
 use crate::instance::Instance;
-use csnap_admin::{agents, pool};
 
 /// A failover that lasts this long needs an operator.
 const SERVER_WITHIN: Duration = Duration::from_secs(60);
@@ -61,7 +61,6 @@ impl Session {
         let operator = |id| {
             let mut operator =
                 Operator::new(ServerSource::Agents(all), node.clone(), id)?.told_by(serves.clone());
-            operator.want_obstacles();
             operator.introduce(user());
             Ok(operator)
         };
@@ -107,7 +106,7 @@ impl Session {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error.downcast()?,
             };
-            let obstacle = self.instance.operator().obstacle(&refusal);
+            let obstacle = self.instance.operator().obstacle();
             let passes_within = match obstacle {
                 Some(Obstacle::Fencing) => Duration::MAX,
                 Some(Obstacle::SharedUse) => SHARED_USE_ENDS_WITHIN,

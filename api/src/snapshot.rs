@@ -2,10 +2,12 @@
 
 use std::time::{Duration, SystemTime};
 
+use csnap_admin::text::system_time;
 use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
 use csnap_proto::message::label::Creation;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo};
 use csnap_proto::{Epoch, Name, RequestToken, Target};
+use csnap_transport::os::draw;
 
 use crate::cluster::Cluster;
 use crate::consent::Consent;
@@ -15,8 +17,6 @@ use crate::label::{self, Labels};
 use crate::session::{Session, expect_snapshot, unexpected};
 use crate::space;
 use crate::volume::Attachment;
-use csnap_admin::random::draw;
-use csnap_admin::text::system_time;
 
 /// The properties of a snapshot.
 #[derive(Clone, Debug)]
@@ -215,7 +215,7 @@ async fn create(
     options: &SnapshotOptions,
 ) -> anyhow::Result<Created> {
     session.set_consent(options.consent).await?;
-    let token = RequestToken(draw()?);
+    let token = RequestToken(draw());
     let creation = Creation::Snapshots { targets: targets.to_vec(), token, freeze: options.freeze };
     let request = label::request_for(creation, &options.labels)?;
     let (reply, took) = session.timed(request).await?;

@@ -59,7 +59,6 @@ async fn snapshot_space(
         Some(name) => vec![session.volume(name).await?],
         None => session.volumes().await?,
     };
-    // Only then is the server asked for unreclaimable space: it may be of a release that does not know the request.
     let lacks_punch =
         session.pool_config().await.is_ok_and(|config| config.capabilities().is_ok_and(|can| !can.punch));
     if lacks_punch {

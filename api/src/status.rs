@@ -5,6 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
+use csnap_admin::agents::{self, AgentSocket};
+use csnap_admin::installed::HostSummary;
+use csnap_admin::stores::{Stores, Survey, is_overfilled};
+use csnap_admin::{group, lockds};
 use csnap_control::store::Role;
 use csnap_proto::Name;
 use csnap_proto::message::local::{self, AgentStatus, ClientReport, LockdInfo, NodeInfo, ServerAddress};
@@ -17,10 +21,6 @@ use crate::error::Result;
 use crate::event::Events;
 use crate::session::Session;
 use crate::volume::Volume;
-use csnap_admin::agents::{self, AgentSocket};
-use csnap_admin::installed::HostSummary;
-use csnap_admin::stores::{Stores, Survey, is_overfilled};
-use csnap_admin::{group, lockds};
 
 /// The state of a cluster.
 #[derive(Debug)]
@@ -60,8 +60,9 @@ pub struct Daemons {
 }
 
 /// Whether a server answers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[non_exhaustive]
+#[strum(serialize_all = "lowercase")]
 pub enum ServerState {
     /// It answers.
     Serving,
@@ -75,11 +76,7 @@ impl ServerState {
     /// `serving`, `starting` or `vacant`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Serving => "serving",
-            Self::Starting => "starting",
-            Self::Vacant => "vacant",
-        }
+        self.into()
     }
 }
 
@@ -114,8 +111,9 @@ pub struct Node {
 }
 
 /// Whether the agent of a node runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[non_exhaustive]
+#[strum(serialize_all = "lowercase")]
 pub enum NodeState {
     /// It answers, or the lock service has its lease.
     Up,
@@ -129,11 +127,7 @@ impl NodeState {
     /// `up`, `down` or `unknown`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Up => "up",
-            Self::Down => "down",
-            Self::Unknown => "unknown",
-        }
+        self.into()
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use csnap_admin::text::system_time;
 use csnap_proto::message::operate::OperatorReply;
 use csnap_proto::message::policy::{EVERY_MS, PolicyReply, PolicyRequest, TrashInfo};
 use csnap_proto::{Name, VolumeId};
@@ -11,7 +12,6 @@ use crate::consent::Consent;
 use crate::error::{Result, fail, unless_missing};
 use crate::session::{Session, unexpected};
 use crate::volume::Volume;
-use csnap_admin::text::system_time;
 
 /// A deleted volume that can be brought back.
 #[derive(Clone, Debug)]

@@ -4,11 +4,11 @@
 //! corrupted it. Of a snapshot that follows an older one of its volume, only the changed ranges are read: the rest has just been read.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::path::PathBuf;
 
 use anyhow::Context;
 use bytes::Bytes;
+use csnap_admin::pool;
 use csnap_client::{ClientConfig, RequestError, Volume};
 use csnap_pool::check;
 use csnap_proto::message::operate::{ContentHash, OperatorReply, OperatorRequest, RefusalKind, SnapshotInfo};
@@ -24,7 +24,6 @@ use crate::event::Events;
 use crate::hash_tree::HashTree;
 use crate::session::{Session, unexpected};
 use crate::sparse;
-use csnap_admin::pool;
 
 /// Direct I/O needs a size that is a multiple of this.
 const DIRECT_BYTES: u64 = 4096;
@@ -81,6 +80,8 @@ pub struct Verification {
 /// }
 /// # Ok(()) }
 /// ```
+#[derive(derive_more::Debug)]
+#[debug("Verifier {{ left: {}, .. }}", left.len())]
 pub struct Verifier {
     /// `None` after the last snapshot.
     session: Option<Session>,
@@ -88,12 +89,6 @@ pub struct Verifier {
     left: std::vec::IntoIter<SnapshotInfo>,
     marked_damaged: BTreeSet<(VolumeId, Epoch)>,
     without_checksums: BTreeMap<(VolumeId, Epoch), Layer>,
-}
-
-impl fmt::Debug for Verifier {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Verifier").field("left", &self.left.len()).finish_non_exhaustive()
-    }
 }
 
 impl Cluster {
@@ -187,8 +182,7 @@ pub(crate) async fn snapshots_without_checksums(
             }
         }
     };
-    on_thread(move || tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(find()))
-        .await?
+    on_thread(move || csnap_transport::runtime::new()?.block_on(find())).await?
 }
 
 /// Reads the snapshots that have a recorded hash, and returns their number. Fails at the first that differs. Records no hash.

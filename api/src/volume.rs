@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use csnap_admin::text::system_time;
 use csnap_proto::message::label::{SECTOR_BYTES_DEFAULT, sector_bytes};
 use csnap_proto::message::operate::{self, OperatorReply, OperatorRequest, VolumeInfo};
 use csnap_proto::message::policy::{Limit, PolicyReply, PolicyRequest, Usage};
@@ -15,7 +16,6 @@ use crate::error::Result;
 use crate::label::{self, Labels};
 use crate::owner::{self, Owner};
 use crate::session::{Session, unexpected};
-use csnap_admin::text::system_time;
 
 const MEASURE_WITHIN: Duration = Duration::from_secs(2);
 

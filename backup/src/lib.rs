@@ -5,8 +5,6 @@
 //! - [`core`]: backing up, reading, pruning and verifying. It reaches outside only through [`Store`] and [`Host`], so the simulation
 //!   runs this very code;
 //! - `shell`: S3 and directories.
-//!
-//! This is an inner crate of csnap. Programs should use the crate `csnap` instead.
 
 pub mod core;
 mod error;

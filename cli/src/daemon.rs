@@ -13,14 +13,12 @@ use csnap_admin::installed::{Installed, use_relays_under};
 use csnap_admin::process::{block_on, ready_until, shutdown};
 use csnap_admin::{agents, binary, exporters, pool};
 use csnap_agent::shell::{Installation, Programs};
-use csnap_agent::{Io, NodeConfig, OnFull, SnapshotReads};
-use csnap_exporter::ExportConfig;
+use csnap_agent::{Io, NodeConfig};
 use csnap_host::machine::child::ERRORS_TO_STDOUT;
 use csnap_host::machine::config::{check_at_start, local_access};
 use csnap_lockd::shell::LockdConfig;
 use csnap_nbd_export::shell::Stop;
 use csnap_proto::message::local::{FAILURE_BYTES_MAX, ToAgent};
-use csnap_server::shell::{FenceAgent, ServerAccess, ServerConfig};
 use csnap_storage::posix::Backend;
 use csnap_store::shell::StoreConfig;
 use csnap_transport::Tls;
@@ -32,9 +30,6 @@ use tracing_subscriber::prelude::*;
 use crate::args::Daemon;
 use crate::monitor::endpoint;
 use crate::supervisor;
-
-/// How long a snapshot create waits for the writer to drain.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Between looks whether the node has a repository, and before a runner of backups is started again.
 const RUNNER_PAUSE: Duration = Duration::from_secs(2);
@@ -73,7 +68,7 @@ pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
         installed.map_or(file, |node| node.host().config.join("agent.toml")).with_file_name("freeze-hook");
     let freezes = csnap::freeze::serve(hook, config.agent_sock.clone(), config.node.clone());
     // On a thread of its own, so that no slow disk delays the agent's lease.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = csnap_transport::runtime::new()?;
     runtime.spawn(exporters::watch(config.agent_sock.clone()));
     std::thread::Builder::new()
         .name("csnap-freeze".into())
@@ -145,30 +140,8 @@ pub(crate) fn backup_runner(daemon: &Daemon) -> anyhow::Result<()> {
 /// `csnap server --config`
 pub(crate) fn server(daemon: &Daemon) -> anyhow::Result<()> {
     let (config, _) = begin(daemon)?;
-    let mut access = ServerAccess::default();
-    (access.tls, access.origin_dirs) = (config.tls, config.origin_dirs);
-    access.pool_id = installation_of(daemon)?.pool_id;
-    for (node, fence) in config.fence {
-        let parameters =
-            fence.parameters.into_iter().map(|(name, value)| (name, value.to_string())).collect();
-        access.fence_agents.insert(node, FenceAgent { program: fence.agent, parameters });
-    }
-    let config = ServerConfig {
-        node: config.node,
-        pool: config.pool,
-        agent_sock: config.agent_sock,
-        listen: config.server_listen,
-        backend: backend(config.io),
-        client_lease: Duration::from_millis(config.client_lease_ms),
-        drain_timeout: DRAIN_TIMEOUT,
-        map_cache_bytes: config.map_cache_bytes,
-        on_full: match config.on_full {
-            OnFull::Enospc => csnap_server::core::OnFull::Enospc,
-            OnFull::DropSnapshots => csnap_server::core::OnFull::DropSnapshots,
-        },
-        low_bytes: config.full_below_bytes,
-    };
-    block_on(async { csnap_server::shell::run(config, access, Box::pin(shutdown()?)).await })
+    let (backend, pool_id) = (backend(config.io), installation_of(daemon)?.pool_id);
+    block_on(async { csnap_server::shell::run(config, backend, pool_id, Box::pin(shutdown()?)).await })
 }
 
 fn backend(io: Io) -> Backend {
@@ -230,23 +203,9 @@ pub(crate) fn export(daemon: &Daemon) -> anyhow::Result<()> {
 }
 
 fn run_exporter(config: NodeConfig, takes_over: bool) -> anyhow::Result<()> {
-    let (local, backend) = (local_access(&config)?, backend(config.io));
+    let (mut local, backend) = (local_access(&config)?, backend(config.io));
     let runtime = csnap_exporter::runtime().context("cannot start")?;
-    let pool_shared = runtime.block_on(pool::open(&config.pool))?.toml.shared;
-    let unique_cache_bytes = usize::try_from(config.unique_cache_bytes).context("unique_cache_bytes")?;
-    let config = ExportConfig {
-        node: config.node,
-        pool: config.pool,
-        pool_shared,
-        agent_sock: config.agent_sock,
-        nbd_unix: config.nbd_unix,
-        nbd_tcp: config.nbd_tcp,
-        nbd_tls: config.nbd_tls,
-        nbd_access: config.nbd_access,
-        unique_cache_bytes,
-        writeback_bytes: config.writeback_bytes,
-        locks_reads: config.snapshot_reads == SnapshotReads::ThreeMessage,
-    };
+    local.is_pool_shared = runtime.block_on(pool::open(&config.pool))?.toml.shared;
     let result = runtime.block_on(async {
         csnap_exporter::run(config, local, backend, takes_over, Box::pin(exporter_stop()?)).await
     });

@@ -1,13 +1,13 @@
 //! How results look: tables for people, JSON for scripts, one line for errors.
 
 use std::io::{IsTerminal, Write};
-use std::sync::{Mutex, PoisonError};
-use std::time::SystemTime;
 
 use csnap::{Consent, Event, Loss, Name, Reason};
+pub(crate) use csnap_admin::text::millis;
 pub(crate) use csnap_admin::text::{interval, quoted};
 use csnap_admin::{code_of, fail, one_line};
 use indicatif::{ProgressBar, ProgressStyle};
+use parking_lot::Mutex;
 
 /// One line: what, and the causes that led to it.
 pub(crate) fn error(json: bool, error: &anyhow::Error) {
@@ -49,7 +49,7 @@ pub(crate) fn would(losses: &[Loss]) -> String {
 /// Shows an event of the library. Progress and waits are shown only on a terminal.
 pub(crate) fn event(event: Event<'_>) {
     static BAR: Mutex<Option<ProgressBar>> = Mutex::new(None);
-    let mut bar = BAR.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut bar = BAR.lock();
     match event {
         Event::Progress { done_bytes, total_bytes, .. } => {
             bar.get_or_insert_with(|| progress(total_bytes)).set_position(done_bytes);
@@ -94,12 +94,6 @@ pub(crate) fn progress(length: u64) -> ProgressBar {
     ProgressBar::new(length).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
 }
 
-/// A time as JSON has it: milliseconds since 1970.
-pub(crate) fn millis(time: SystemTime) -> u64 {
-    u64::try_from(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis())
-        .unwrap_or(u64::MAX)
-}
-
 /// One property on each line.
 pub(crate) fn properties(rows: &[(&str, String)]) -> anyhow::Result<()> {
     print(&rows.iter().map(|(key, value)| format!("{key:<10} {value}\n")).collect::<String>())
@@ -121,14 +115,9 @@ pub(crate) fn json(value: &serde_json::Value) -> anyhow::Result<()> {
 }
 
 /// The reader of standard output has exited, as `head` does when it has read enough.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
+#[display("standard output was closed")]
 pub(crate) struct Closed;
-
-impl std::fmt::Display for Closed {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("standard output was closed")
-    }
-}
 
 /// Text as it is.
 pub(crate) fn print(text: &str) -> anyhow::Result<()> {

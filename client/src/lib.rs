@@ -4,8 +4,6 @@
 //! - [`changes`]: what was written between two snapshots;
 //! - `files`: the data path, on any storage driver (feature `shell`, as what follows);
 //! - `shell`: sockets and tasks, and the API: [`Volume`] for exporters and the command line, [`Operator`] for operators.
-//!
-//! This is an inner crate of csnap. Programs should use the crate `csnap` instead.
 
 pub mod changes;
 pub mod core;
@@ -22,6 +20,6 @@ pub use csnap_storage::posix::INLINE_WRITES_MAX;
 pub use files::BlockRun;
 #[cfg(feature = "shell")]
 pub use shell::{
-    Attempt, ClientConfig, DISK_THREADS_MAX, HELD_BYTES_MAX, LinkError, Loan, Moment, Operator,
-    OperatorError, Reactor, ServerSource, SessionTicket, Sharing, SpareHead, Volume,
+    ClientConfig, HELD_BYTES_MAX, LinkError, Loan, Moment, Operator, OperatorError, Reactor, ServerSource,
+    SessionTicket, Sharing, SpareHead, Volume,
 };

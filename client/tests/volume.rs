@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use csnap_client::{Attempt, ClientConfig, HELD_BYTES_MAX, Operator, RequestError, ServerSource, Volume};
+use csnap_client::{ClientConfig, HELD_BYTES_MAX, Operator, RequestError, ServerSource, Volume};
 use csnap_proto::frame::Message;
 use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal, RefusalKind};
@@ -278,7 +278,7 @@ fn locate(range: ChunkRange) -> Vec<Extent> {
 
 /// As an exporter does: at once if it goes, which a loaded machine may not let it.
 async fn write(volume: &Volume, offset: u64, data: &[u8]) {
-    if volume.try_write(offset, data) != Ok(Attempt::Done) {
+    if volume.try_write(offset, data) != Ok(true) {
         volume.write(offset, Bytes::copy_from_slice(data), false).await.expect("writes");
     }
 }
@@ -295,7 +295,7 @@ async fn a_volume_without_snapshots_is_used_without_messages() {
     write(&volume, 0, &[1; CHUNK]).await;
     volume.write(4096, Bytes::from(vec![2; CHUNK]), true).await.expect("writes");
     let mut buf = vec![0; 2 * CHUNK];
-    assert_eq!(volume.try_read(0, &mut buf), Ok(Attempt::Done), "it was just written");
+    assert_eq!(volume.try_read(0, &mut buf), Ok(true), "it was just written");
     assert_eq!(volume.read(0, 2 * CHUNK).await.expect("reads"), buf);
     assert!(buf[..CHUNK].iter().all(|b| *b == 1) && buf[CHUNK..].iter().all(|b| *b == 2));
     volume.write_zeroes(0, 4096, false, true).await.expect("zeroes");
@@ -318,7 +318,7 @@ async fn a_first_write_asks_and_a_rewrite_does_not() {
     let world = World::new().await;
     world.script.snapshots.store(true, Ordering::SeqCst);
     let volume = world.open("demo").await;
-    assert_eq!(volume.try_write(0, &[1; CHUNK]), Ok(Attempt::WouldBlock));
+    assert_eq!(volume.try_write(0, &[1; CHUNK]), Ok(false));
     volume.write(0, Bytes::from(vec![1; CHUNK]), false).await.expect("writes");
     write(&volume, 0, &[2; CHUNK]).await;
     assert_eq!((count(&volume, "QueryWrite"), count(&volume, "WriteOk")), (1, 1));

@@ -3,17 +3,17 @@
 //! A message is two lengths (32 bits, little-endian), that much JSON, and that many raw bytes. A descriptor may travel with the lengths.
 //! The two ends may be of different releases, so a new field needs a default, and none may change its meaning.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
 pub use csnap_nbd_export::meter::Counts;
 pub use csnap_nbd_export::stall::Stall;
-use csnap_proto::{Epoch, Target};
-use csnap_proto::{Name, VolumeId};
+use csnap_proto::{Epoch, Name, Target, VolumeId};
 use csnap_transport::descriptors;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self};
-use std::os::fd::{BorrowedFd, OwnedFd};
-use std::path::{Path, PathBuf};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 
@@ -45,16 +45,12 @@ pub enum Request {
 
 /// Has the exporter give up a volume for its disconnected guests, and returns their descriptions.
 pub async fn disown(agent_sock: &Path, name: Name, volume: Option<VolumeId>) -> io::Result<Vec<String>> {
-    let mut line = Line::connect(agent_sock).await?;
-    line.send(&Request::Disown(name, volume)).await?;
-    line.receive().await
+    ask(agent_sock, Request::Disown(name, volume)).await
 }
 
 /// One line for each running guest that the exporter cannot give its disk.
 pub async fn refused_guests(agent_sock: &Path) -> io::Result<Vec<String>> {
-    let mut line = Line::connect(agent_sock).await?;
-    line.send(&Request::RefusedGuests).await?;
-    line.receive().await
+    ask(agent_sock, Request::RefusedGuests).await
 }
 
 /// Has the exporter of the node with this agent listen for vhost-user connections to an export, from now on. Returns the socket.
@@ -63,9 +59,15 @@ pub async fn refused_guests(agent_sock: &Path) -> io::Result<Vec<String>> {
 /// # Errors
 /// The exporter does not answer, or cannot make the socket.
 pub async fn vhost_user_socket(agent_sock: &Path, export: String, volumes: Vec<Name>) -> io::Result<PathBuf> {
+    ask::<Result<PathBuf, String>>(agent_sock, Request::VhostUser { export, volumes })
+        .await?
+        .map_err(io::Error::other)
+}
+
+async fn ask<T: DeserializeOwned>(agent_sock: &Path, request: Request) -> io::Result<T> {
     let mut line = Line::connect(agent_sock).await?;
-    line.send(&Request::VhostUser { export, volumes }).await?;
-    line.receive::<Result<PathBuf, String>>().await?.map_err(io::Error::other)
+    line.send(&request).await?;
+    line.receive().await
 }
 
 pub fn path(agent_sock: &Path) -> PathBuf {
@@ -98,56 +100,31 @@ pub struct ExportStats {
 pub type ExportId = (VolumeId, Option<Epoch>);
 
 /// Asks the exporter of the node whose agent listens at `agent_sock`.
-///
-/// # Errors
-/// No exporter runs, or it is of an older release.
 pub async fn stats(agent_sock: &Path) -> io::Result<ExporterStats> {
-    let mut line = Line::connect(agent_sock).await?;
-    line.send(&Request::Stats).await?;
-    line.receive().await
+    ask(agent_sock, Request::Stats).await
 }
 
 /// Asks the same exporter for the exports that have unanswered requests, each with the age of its oldest request in seconds.
-///
-/// # Errors
-/// No exporter runs, or it is of an older release.
 pub async fn longest_waits(agent_sock: &Path) -> io::Result<Vec<(Target, u64)>> {
-    let mut line = Line::connect(agent_sock).await?;
-    line.send(&Request::LongestWaits).await?;
-    line.receive().await
+    ask(agent_sock, Request::LongestWaits).await
 }
 
 /// Asks the same exporter for the exports whose requests get no answer for a known reason.
-///
-/// # Errors
-/// No exporter runs, or it is of an older release.
 pub async fn stalls(agent_sock: &Path) -> io::Result<Vec<(Target, Stall)>> {
-    let mut line = Line::connect(agent_sock).await?;
-    line.send(&Request::Stalls).await?;
-    line.receive().await
+    ask(agent_sock, Request::Stalls).await
 }
 
 /// Tells the same exporter the new names of exports, or `None` for deleted ones. Returns all exports that it then has counters for.
-///
-/// # Errors
-/// No exporter runs, or it is of an older release.
 pub async fn relabel(
     agent_sock: &Path,
     changes: Vec<(ExportId, Option<Target>)>,
 ) -> io::Result<Vec<(ExportId, Target)>> {
-    let mut line = Line::connect(agent_sock).await?;
-    line.send(&Request::Relabel(changes)).await?;
-    line.receive().await
+    ask(agent_sock, Request::Relabel(changes)).await
 }
 
 /// Asks the same exporter for the names by which its clients have opened the attached volumes, whatever those are called now.
-///
-/// # Errors
-/// No exporter runs, or it is of an older release.
 pub async fn opened_names(agent_sock: &Path) -> io::Result<BTreeMap<ExportId, BTreeSet<Name>>> {
-    let mut line = Line::connect(agent_sock).await?;
-    line.send(&Request::OpenedNames).await?;
-    line.receive::<Vec<_>>().await.map(BTreeMap::from_iter)
+    ask::<Vec<_>>(agent_sock, Request::OpenedNames).await.map(BTreeMap::from_iter)
 }
 
 /// One connection. It is of no use after a call was dropped halfway.

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use csnap_admin::fail;
-use csnap_nbd_export::shell::age;
 use csnap_proto::Time;
+use csnap_transport::os;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{Shutdown, shutdown};
@@ -58,19 +58,12 @@ pub(crate) trait Owner {
     fn report(&self, _trouble: Option<Trouble>) {}
 }
 
-#[derive(Debug, PartialEq)]
+#[derive(Debug, PartialEq, derive_more::Display)]
 pub(crate) enum Trouble {
+    #[display("requests wait: {_0}")]
     Waits(String),
+    #[display("{GIVEN_UP}")]
     GivenUp,
-}
-
-impl std::fmt::Display for Trouble {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Waits(why) => write!(f, "requests wait: {why}"),
-            Self::GivenUp => f.write_str(GIVEN_UP),
-        }
-    }
 }
 
 pub(crate) const GIVEN_UP: &str = "requests fail: the device was disconnected, or its volume lost writes, or was taken or shrunk while this node was away; unmount and detach it";
@@ -138,7 +131,7 @@ impl Keeper {
         let (mut driver, backend, connections) = (Driver::open()?, kept.to_backend()?, sockets.len());
         let number = if let Kept::ByService(record) = kept { Some(record.nonce) } else { None };
         let remote = kept.uri().parse::<Remote>().map_err(anyhow::Error::msg)?.for_device(number);
-        let since = age::now();
+        let since = os::now();
         let connect = Connect {
             index: wanted.map(|device| device.0),
             size_bytes: export.size_bytes,

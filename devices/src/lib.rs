@@ -8,7 +8,6 @@
 //! after whatever was written there since.
 //!
 //! This crate offers no API to other programs. They use the crate `csnap`.
-#![doc(hidden)]
 #![allow(missing_docs, reason = "it is no API")]
 
 mod background;

@@ -14,6 +14,7 @@ use csnap_nbd_export::shell::age;
 use csnap_nbd_export::shell::client::{REFUSED_FOR_GOOD, connect_for_device};
 use csnap_proto::{Time, VolumeId};
 use csnap_transport::listener::{self, Also};
+use csnap_transport::os;
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
 use serde::{Deserialize, Serialize};
 
@@ -52,7 +53,7 @@ pub(crate) struct Export {
 
 /// Connects, and attaches the export: requests may follow.
 pub(crate) fn connect(remote: &Remote) -> anyhow::Result<(OwnedFd, Export)> {
-    reconnect(remote, age::now())
+    reconnect(remote, os::now())
 }
 
 /// The same for a device that was first connected at `since`.
@@ -62,12 +63,12 @@ pub(crate) fn reconnect(remote: &Remote, since: Time) -> anyhow::Result<(OwnedFd
 
 /// What the export is by now; attaches nothing.
 pub(crate) fn look(remote: &Remote) -> anyhow::Result<Export> {
-    open(remote, option::INFO, LOOK_WITHIN, age::now()).map(|(_, export)| export)
+    open(remote, option::INFO, LOOK_WITHIN, os::now()).map(|(_, export)| export)
 }
 
 /// The same, through a failover.
 pub(crate) fn look_patiently(remote: &Remote) -> anyhow::Result<Export> {
-    open(remote, option::INFO, ANSWERS_WITHIN, age::now())
+    open(remote, option::INFO, ANSWERS_WITHIN, os::now())
         .map(|(_, export)| export)
         .with_context(|| format!("cannot attach {remote}"))
 }
@@ -136,16 +137,10 @@ fn ask(stream: &mut (impl Read + Write), option: u32, name: &str) -> anyhow::Res
 }
 
 /// The device's volume has changed or lost writes, so the kernel's caches are stale.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
 pub(crate) struct RefusedForGood(String);
 
-impl std::fmt::Display for RefusedForGood {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-/// An exporter of an older release says only in words that writes were lost.
+/// An exporter of release 0.4 may say only in words that writes were lost.
 fn refusal(kind: u32, payload: &[u8]) -> anyhow::Error {
     let text = String::from_utf8_lossy(payload).into_owned();
     if kind == REFUSED_FOR_GOOD || text.contains(age::LOST_WRITES) {

@@ -1,6 +1,5 @@
 //! Where an export is: NBD's URIs, as far as the kernel can use what they name.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
@@ -12,7 +11,8 @@ use super::shape::DeviceShape;
 const PORT: u16 = 10809;
 
 /// `nbd://HOST[:PORT]/EXPORT` or `nbd+unix:///EXPORT?socket=PATH`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{uri}")]
 pub struct Remote {
     uri: String,
     pub(crate) address: Address,
@@ -56,12 +56,6 @@ impl Remote {
             Address::Unix(path) => Some(path),
             Address::Tcp(_) => None,
         }
-    }
-}
-
-impl fmt::Display for Remote {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.uri.fmt(f)
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -16,6 +16,7 @@ use csnap::{Cluster, Name, Sharing, Target};
 use csnap_admin::devices::{self, NEEDS_ROOT, Reply, Request};
 use csnap_admin::{binary, code_of, fail, one_line, process};
 use csnap_proto::VolumeId;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::process::Command;
@@ -87,7 +88,7 @@ async fn listen(socket: &Path) -> anyhow::Result<UnixListener> {
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 impl Service {
@@ -215,7 +216,7 @@ impl Service {
             shape,
             export: export.identifying(),
             nonce,
-            since_micros: csnap_nbd_export::shell::age::now().0,
+            since_micros: csnap_transport::os::now().0,
         };
         let kept = Kept::ByService(Box::new(record.clone()));
         let keeper =

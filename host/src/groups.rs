@@ -189,12 +189,7 @@ async fn look_at_lockds(tls: &Tls, record: &Record) -> Option<Group> {
         };
         Some((node_of(record, lockd)?, Seat { address: lockd.peer?.ip().to_string(), condition }))
     };
-    let seats = gathered
-        .replicas()
-        .iter()
-        .filter(|lockd| gathered.is_member(lockd.replica))
-        .map(seat)
-        .collect::<Option<_>>()?;
+    let seats = gathered.members().iter().map(seat).collect::<Option<_>>()?;
     Some(Group { seats, leader, quorum: gathered.voters().1 / 2 + 1 })
 }
 
@@ -241,8 +236,7 @@ pub(crate) async fn add(tls: &Tls, record: &Record, service: Service, new: &Host
 pub(crate) async fn remove_displaced_lockd(tls: &Tls, record: &Record) -> anyhow::Result<()> {
     let lockds = lockds(tls, record).await;
     let gathered = group::gather(&lockds).await;
-    let members: Vec<_> =
-        gathered.replicas().into_iter().filter(|lockd| gathered.is_member(lockd.replica)).collect();
+    let members = gathered.members();
     let is_displaced = |old: &&ReplicaView| {
         !old.reached
             && old.node.is_some()
@@ -266,8 +260,7 @@ pub(crate) async fn remove(tls: &Tls, record: &Record, service: Service, old: &N
     }
     let lockds = lockds(tls, record).await;
     let gathered = group::gather(&lockds).await;
-    let members: Vec<_> =
-        gathered.replicas().into_iter().filter(|lockd| gathered.is_member(lockd.replica)).collect();
+    let members = gathered.members();
     let lockd = members
         .iter()
         .find(|lockd| node_of(record, lockd).as_ref() == Some(old))

@@ -10,7 +10,6 @@
 //! - [`commands`]: what `csnap cluster` does.
 //!
 //! This crate offers no API to other programs. They use the crate `csnap`.
-#![doc(hidden)]
 #![allow(missing_docs, reason = "it is no API")]
 
 mod authority;

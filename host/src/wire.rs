@@ -7,13 +7,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap::Code;
-use csnap::{RepositorySummary, SharedRepository};
+use csnap::{Code, RepositorySummary, SharedRepository};
 use csnap_admin::{PoolName, code_of, one_line};
 use csnap_proto::{Name, Role};
-use csnap_transport::Unreached;
 use csnap_transport::certificate::{Certificate, Roots};
-use csnap_transport::{Stream, Tls, relay};
+use csnap_transport::{Stream, Tls, Unreached, relay};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -191,7 +189,8 @@ impl From<Failure> for anyhow::Error {
 }
 
 /// A request got no answer. It may have been carried out.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
+#[display("cannot reach the host daemon of {} at {}", _0.name, _0.at(HOST_PORT))]
 pub(crate) struct Unanswered(pub(crate) Host, Silence);
 
 /// Why a request got no answer.
@@ -207,12 +206,6 @@ impl Silence {
     /// `None` if the host has answered.
     pub(crate) fn of(error: &anyhow::Error) -> Option<Self> {
         error.downcast_ref::<Unanswered>().map(|unanswered| unanswered.1)
-    }
-}
-
-impl std::fmt::Display for Unanswered {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "cannot reach the host daemon of {} at {}", self.0.name, self.0.at(HOST_PORT))
     }
 }
 

@@ -21,18 +21,5 @@ pub enum Canary {
     AnswerFromMemory,
 }
 
-impl Canary {
-    /// All of them, with the names by which they are chosen.
-    pub const ALL: [(Self, &'static str); 7] = [
-        (Self::SendBeforeVote, "send-before-vote"),
-        (Self::AckBeforeSync, "ack-before-sync"),
-        (Self::AcceptTornMiddle, "accept-torn-middle"),
-        (Self::VoteAfterAmnesia, "vote-after-amnesia"),
-        (Self::ReadWithoutTheLog, "read-without-the-log"),
-        (Self::AnswerWhenGathered, "answer-when-gathered"),
-        (Self::AnswerFromMemory, "answer-from-memory"),
-    ];
-}
-
 /// The one rule that this lockd breaks: none, outside tests.
-pub type Broken = crate::broken::Broken<Canary>;
+pub type Broken = csnap_proto::canary::Broken<Canary>;

@@ -9,10 +9,7 @@
 //! - [`replicated`]: the two together, what a daemon runs;
 //! - [`shell`]: the daemon (feature `shell`);
 //! - [`client`]: the other half of the conversation, for agents.
-//!
-//! This is an inner crate of csnap. Programs should use the crate `csnap` instead.
 
-pub mod broken;
 pub mod canary;
 pub mod client;
 pub mod core;

@@ -187,10 +187,14 @@ pub trait Export: Send + Sync + 'static {
     }
 
     /// Fills `out` from `offset` if that needs no waiting. After anything but `Done` the content of `out` is void.
-    fn try_read(&self, offset: u64, out: &mut [u8]) -> Attempt;
+    fn try_read(&self, _offset: u64, _out: &mut [u8]) -> Attempt {
+        Attempt::WouldBlock
+    }
 
     /// Writes `data` at `offset` if that needs no waiting. `Done` promises visibility, not durability.
-    fn try_write(&self, offset: u64, data: &[u8]) -> Attempt;
+    fn try_write(&self, _offset: u64, _data: &[u8]) -> Attempt {
+        Attempt::WouldBlock
+    }
 
     /// Exactly `len` bytes at `offset`.
     fn read(&self, offset: u64, len: usize) -> impl Future<Output = Result<Bytes, ExportError>> + Send;

@@ -1,13 +1,13 @@
 //! Known reasons why the requests of an export get no answer, for `csnap health`.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// Why requests get no answer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Stall {
     /// Writes wait for free space.
     NoSpace,
@@ -22,7 +22,7 @@ pub struct Stalls(Mutex<Vec<Weak<Stall>>>);
 impl Stalls {
     /// The stall is listed until the result is dropped.
     pub fn begin(&self, stall: Stall) -> Arc<Stall> {
-        let (stall, mut all) = (Arc::new(stall), self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let (stall, mut all) = (Arc::new(stall), self.0.lock());
         all.retain(|other| other.strong_count() > 0);
         all.push(Arc::downgrade(&stall));
         stall
@@ -30,7 +30,7 @@ impl Stalls {
 
     /// The stalls in progress.
     pub fn list(&self) -> BTreeSet<Stall> {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.lock();
         all.iter().filter_map(Weak::upgrade).map(Arc::unwrap_or_clone).collect()
     }
 }

@@ -66,19 +66,7 @@ impl fmt::Display for Grant {
     }
 }
 
-impl TryFrom<String> for Grant {
-    type Error = GrantError;
-
-    fn try_from(text: String) -> Result<Self, GrantError> {
-        text.parse()
-    }
-}
-
-impl From<Grant> for String {
-    fn from(grant: Grant) -> Self {
-        grant.to_string()
-    }
-}
+crate::stored_as_text!(Grant);
 
 #[cfg(test)]
 mod tests {

@@ -3,13 +3,13 @@
 //! In a certificate the two stand together with the cluster, as a URI: `csnap://CLUSTER/ROLE/NAME`. All three parts are
 //! made of the characters of a [`Name`], none of which a URI escapes, so there is one way to write each.
 
-use std::fmt;
 use std::str::FromStr;
 
 use crate::ids::Name;
 
 /// What somebody is in a cluster. What each may ask for is decided by whom they ask.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Role {
     /// A replica of lockd.
     Lockd,
@@ -20,6 +20,7 @@ pub enum Role {
     /// Any other program that uses locks and keys.
     Client,
     /// A user of a lockd's own host who is neither root nor lockd's user, and is refused. No certificate has this role.
+    #[strum(serialize = "local user")]
     LocalUser,
 }
 
@@ -30,24 +31,13 @@ impl Role {
     /// As it is written.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Lockd => "lockd",
-            Self::Node => "node",
-            Self::Operator => "operator",
-            Self::Client => "client",
-            Self::LocalUser => "local user",
-        }
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
+        self.into()
     }
 }
 
 /// Somebody, by role and name.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display("{role} {name}")]
 pub struct Caller {
     /// What.
     pub role: Role,
@@ -63,14 +53,9 @@ impl Caller {
     }
 }
 
-impl fmt::Display for Caller {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.role, self.name)
-    }
-}
-
 /// Somebody of a cluster, as a certificate says it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display("{SCHEME}{cluster}/{}/{}", caller.role, caller.name)]
 pub struct Principal {
     /// Name of the cluster, chosen with its certificate authority.
     pub cluster: Name,
@@ -80,12 +65,6 @@ pub struct Principal {
 
 /// Before the cluster's name.
 const SCHEME: &str = "csnap://";
-
-impl fmt::Display for Principal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{SCHEME}{}/{}/{}", self.cluster, self.caller.role, self.caller.name)
-    }
-}
 
 /// A text that is no [`Principal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -5,14 +5,15 @@
 //! features. `csnap pool upgrade` adds the newer ones.
 
 use serde::{Deserialize, Serialize};
+use strum::VariantArray;
 
 /// What to tell the operator of a peer or a running pool that lacks the [baseline](Features::BASELINE).
 pub const UPGRADE_STEP: &str =
     "upgrade every host to csnap 0.4 and run csnap pool upgrade, before you upgrade further";
 
 /// One feature. The number is its bit in messages, and is never reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Feature {
     /// Every head file has a map of its written regions. Chosen at creation, for storage that reports no holes.
     WrittenRegionMaps = 0,
@@ -43,46 +44,16 @@ pub enum Feature {
 }
 
 impl Feature {
-    const ALL: &[Self] = &[
-        Self::WrittenRegionMaps,
-        Self::AuthenticatedClients,
-        Self::Catalogue,
-        Self::Readopt,
-        Self::Policies,
-        Self::ExtendedPolicies,
-        Self::TrashByDefault,
-        Self::ThinByDefault,
-        Self::Owners,
-        Self::LengthRecords,
-        Self::MergedLayers,
-        Self::GuestProtection,
-        Self::Staging,
-    ];
-
     /// Its name in `pool.toml`.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::WrittenRegionMaps => "written-region-maps",
-            Self::AuthenticatedClients => "authenticated-clients",
-            Self::Catalogue => "catalogue",
-            Self::Readopt => "readopt",
-            Self::Policies => "policies",
-            Self::ExtendedPolicies => "extended-policies",
-            Self::TrashByDefault => "trash-by-default",
-            Self::ThinByDefault => "thin-by-default",
-            Self::Owners => "owners",
-            Self::LengthRecords => "length-records",
-            Self::MergedLayers => "merged-layers",
-            Self::GuestProtection => "guest-protection",
-            Self::Staging => "staging",
-        }
+        self.into()
     }
 
     /// The feature of this name, if this binary knows it.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|feature| feature.name() == name)
+        Self::VARIANTS.iter().copied().find(|feature| feature.name() == name)
     }
 }
 
@@ -91,11 +62,11 @@ impl Feature {
 pub struct Features(u64);
 
 impl Features {
-    /// Those of a pool of format 2, and of a binary that predates feature flags.
+    /// Those of a pool of format 2.
     pub const NONE: Self = Self(0);
 
     /// All that this binary understands.
-    pub const KNOWN: Self = Self((1 << Feature::ALL.len()) - 1);
+    pub const KNOWN: Self = Self((1 << Feature::VARIANTS.len()) - 1);
 
     /// Those that every new pool has, and that an upgrade enables.
     pub const STANDARD: Self = Self(Self::KNOWN.0 & !Self::CHOSEN_AT_CREATION.0);
@@ -142,7 +113,7 @@ impl Features {
     /// The names of the known features in the set.
     #[must_use]
     pub fn names(self) -> Vec<&'static str> {
-        Feature::ALL.iter().filter(|feature| self.has(**feature)).map(|feature| feature.name()).collect()
+        Feature::VARIANTS.iter().filter(|feature| self.has(**feature)).map(|feature| feature.name()).collect()
     }
 }
 

@@ -11,18 +11,10 @@ macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+        #[derive(derive_more::Display, derive_more::Debug)]
+        #[debug("{}({})", stringify!($name), self.0)]
         pub struct $name(pub $inner);
 
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, concat!(stringify!($name), "({})"), self.0)
-            }
-        }
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                self.0.fmt(f)
-            }
-        }
         impl $name {
             /// The number after this one. Running out of 64 bits is a bug, not an input.
             #[must_use]
@@ -37,19 +29,10 @@ macro_rules! token {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[derive(derive_more::Display, derive_more::Debug)]
+        #[display("{}", hex::encode(self.0))]
+        #[debug("{}({}…)", stringify!($name), hex::encode(&self.0[..4]))]
         pub struct $name(pub [u8; 16]);
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-            }
-        }
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, concat!(stringify!($name), "({:02x}{:02x}{:02x}{:02x}…)"),
-                    self.0[0], self.0[1], self.0[2], self.0[3])
-            }
-        }
     };
 }
 
@@ -215,8 +198,11 @@ pub enum NameError {
 
 /// Name of a volume, snapshot or node: `[A-Za-z0-9][A-Za-z0-9._-]{0,127}`. Checked when made, also when decoded. Clones share the
 /// text: a server has thousands of snapshots, and copies what it knows of them for each checkpoint.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
+#[derive(
+    Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, derive_more::Display, derive_more::Debug,
+)]
 #[serde(try_from = "String")]
+#[debug("{_0:?}")]
 pub struct Name(Arc<str>);
 
 impl Name {
@@ -262,17 +248,6 @@ impl std::str::FromStr for Name {
         Self::new(text)
     }
 }
-impl fmt::Display for Name {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-impl fmt::Debug for Name {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", self.0)
-    }
-}
-
 /// A volume, or one of its snapshots: `VOL` or `VOL@SNAP`. Also the export names over NBD.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Target {

@@ -8,6 +8,7 @@
 //! - [`access`]: what somebody may attach over a network;
 //! - [`blob`]: long runs of bytes in messages and on disk;
 //! - [`caller`]: who is at the other end: roles, and how certificates write them;
+//! - [`canary`]: how a test breaks a safety rule;
 //! - [`units`]: how much of something (time, chunks, byte ranges, places in the store);
 //! - [`descriptors`]: how open files are shared out;
 //! - [`quantity`]: sizes and durations as people type them;
@@ -20,16 +21,15 @@
 //!
 //! *Architecture Invariant*: decoding never panics and never allocates more than a frame may hold
 //! ([`limits::FRAME_BYTES_MAX`]), whatever the bytes are.
-//!
-//! This is an inner crate of csnap. Programs should use the crate `csnap` instead.
 
 pub mod access;
 pub mod adoption;
-#[doc(hidden)]
+#[allow(missing_docs, reason = "the module describes its types")]
 pub mod binding;
 pub mod blob;
 pub mod buffer;
 pub mod caller;
+pub mod canary;
 pub mod descriptors;
 pub mod features;
 pub mod frame;
@@ -47,3 +47,23 @@ pub use features::{Feature, Features};
 pub use frame::{Frame, FrameDecoder, FrameError};
 pub use ids::*;
 pub use units::*;
+
+/// Lets serde store a type as its text, with `#[serde(try_from = "String", into = "String")]`.
+#[macro_export]
+macro_rules! stored_as_text {
+    ($type:ty) => {
+        impl TryFrom<String> for $type {
+            type Error = <$type as std::str::FromStr>::Err;
+
+            fn try_from(text: String) -> Result<Self, Self::Error> {
+                text.parse()
+            }
+        }
+
+        impl From<$type> for String {
+            fn from(value: $type) -> Self {
+                value.to_string()
+            }
+        }
+    };
+}

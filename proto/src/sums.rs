@@ -45,7 +45,6 @@ const _: () = assert!(BLOCK_BYTES as u64 == CHUNK_BYTES_MIN);
 
 /// What stored checksums say about some blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Verdict {
     /// All blocks match.
     Sound,
@@ -126,20 +125,6 @@ impl Summer {
         page.len() == PAGE_BYTES && !is_zero(rest) && u32::from_le_bytes(*crc) == self.page_crc(number, rest)
     }
 
-    /// The first of the whole blocks in `content`, which begins at block `first`, that is not what was written there, as far as sums tell.
-    /// `read` fills a buffer of zeros with them, from so many bytes after the start of the first page on, as far as there are any.
-    ///
-    /// # Errors
-    /// Those of `read`.
-    pub fn first_damaged<E>(
-        self,
-        first: u64,
-        content: &[u8],
-        read: impl Fn(u64, &mut [u8]) -> Result<(), E>,
-    ) -> Result<Option<u64>, E> {
-        self.first_unlike(first, &self.sums(first, content), read)
-    }
-
     /// The sums of the whole blocks in `content`, which begins at block `first`.
     #[must_use]
     pub fn sums(self, first: u64, content: &[u8]) -> Vec<u32> {
@@ -149,23 +134,8 @@ impl Summer {
             .collect()
     }
 
-    /// As [`Self::first_damaged`], of content that has these sums.
-    ///
-    /// # Errors
-    /// Those of `read`.
-    pub fn first_unlike<E>(
-        self,
-        first: u64,
-        sums: &[u32],
-        read: impl Fn(u64, &mut [u8]) -> Result<(), E>,
-    ) -> Result<Option<u64>, E> {
-        Ok(match self.judge(first, sums, read)? {
-            Verdict::Damaged(block) => Some(block),
-            Verdict::Sound | Verdict::Unverified => None,
-        })
-    }
-
-    /// Compares `sums` of the blocks from `first` on with the stored ones. `read` is as for [`Self::first_damaged`], and stays within a page.
+    /// Compares `sums` of the blocks from `first` on with the stored ones.
+    /// `read` fills a buffer of zeros with stored sums, from so many bytes after the start of the first page. It stays within a page.
     ///
     /// # Errors
     /// Those of `read`.

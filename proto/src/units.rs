@@ -1,6 +1,5 @@
 //! How much of something: time, chunk geometry, ranges, places in the store.
 
-use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -32,7 +31,9 @@ impl Time {
 pub struct WallMillis(pub u64);
 
 /// Size of a volume's chunks: a power of two between [`CHUNK_BYTES_MIN`] and [`CHUNK_BYTES_MAX`].
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize, derive_more::Into,
+)]
 #[serde(try_from = "u8", into = "u8")]
 pub struct ChunkSize(u8);
 
@@ -102,24 +103,16 @@ impl TryFrom<u8> for ChunkSize {
         1u64.checked_shl(bits.into()).and_then(Self::from_bytes).ok_or("not a chunk size")
     }
 }
-impl From<ChunkSize> for u8 {
-    fn from(size: ChunkSize) -> u8 {
-        size.0
-    }
-}
-
 /// Index of a chunk in its volume.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize, derive_more::Debug,
+)]
+#[debug("#{_0}")]
 pub struct Chunk(pub u64);
 
-impl fmt::Debug for Chunk {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "#{}", self.0)
-    }
-}
-
 /// A run of neighbouring chunks.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Debug)]
+#[debug("#{}+{count}", first.0)]
 pub struct ChunkRange {
     /// First chunk of the run.
     pub first: Chunk,
@@ -172,14 +165,9 @@ impl ChunkRange {
     }
 }
 
-impl fmt::Debug for ChunkRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "#{}+{}", self.first.0, self.count)
-    }
-}
-
 /// A place in the snapshot store: block `block` (of [`CHUNK_BYTES_MIN`] bytes) of arena `arena` that `term` created.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Debug)]
+#[debug("{term}/{arena}:{block}")]
 pub struct Location {
     /// The term whose arena it is.
     pub term: Term,
@@ -208,15 +196,10 @@ impl Location {
     }
 }
 
-impl fmt::Debug for Location {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}:{}", self.term.0, self.arena, self.block)
-    }
-}
-
 /// A file with chunks of a volume, each as far from its start as the chunk is in the volume: the head, or what a thin volume
 /// got in a later epoch.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Debug)]
+#[debug("{}", self.path())]
 pub struct Layer {
     /// Whose.
     pub volume: VolumeId,
@@ -246,12 +229,6 @@ impl Layer {
     #[must_use]
     pub fn sums_path(self) -> String {
         self.path() + ".sums"
-    }
-}
-
-impl fmt::Debug for Layer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.path())
     }
 }
 

@@ -6,7 +6,6 @@ pub const FREE_BYTES_UNKNOWN: u64 = u64::MAX;
 
 /// The optional properties of a storage. Callers branch on these, never on the kind of storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Capabilities {
     /// [`Storage::reserve`](crate::Storage::reserve) allocates space. Otherwise it does nothing, and any write may find the pool full.
     pub reserve: bool,

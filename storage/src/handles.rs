@@ -2,7 +2,9 @@
 //! process; between processes, fencing takes its place.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::Run;
 
@@ -29,7 +31,7 @@ impl Table {
 
 impl OpenFiles {
     pub(crate) fn open(&self, id: u64) -> Opened {
-        let mut table = self.table();
+        let mut table = self.0.lock();
         table.opened += 1;
         let number = table.opened;
         table.locks.insert((id, number), None);
@@ -37,11 +39,7 @@ impl OpenFiles {
     }
 
     pub(crate) fn is_open(&self, id: u64) -> bool {
-        self.table().of_file(id).next().is_some()
-    }
-
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().of_file(id).next().is_some()
     }
 }
 
@@ -58,24 +56,24 @@ impl Opened {
     }
 
     pub(crate) fn try_lock(&self, wanted: Lock) -> bool {
-        let mut table = self.files.table();
+        let mut table = self.files.0.lock();
         let is_free = self.lock_of_other(&table).is_none();
         table.locks.insert((self.id, self.number), is_free.then_some(wanted));
         is_free
     }
 
     pub(crate) fn unlock(&self) {
-        self.files.table().locks.insert((self.id, self.number), None);
+        self.files.0.lock().locks.insert((self.id, self.number), None);
     }
 
     /// Whether another handle holds this lock.
     pub(crate) fn is_locked_as(&self, lock: Lock) -> bool {
-        self.lock_of_other(&self.files.table()) == Some(lock)
+        self.lock_of_other(&self.files.0.lock()) == Some(lock)
     }
 }
 
 impl Drop for Opened {
     fn drop(&mut self) {
-        self.files.table().locks.remove(&(self.id, self.number));
+        self.files.0.lock().locks.remove(&(self.id, self.number));
     }
 }

@@ -12,8 +12,6 @@
 //! - a lookup, a listing, a read and [`Storage::stat_file`] see every change that any node completed before;
 //! - after a failed sync nothing is known of what was written since the last good one; it is never retried. A failed
 //!   sync of a directory may be anybody's: who has it open is told by the next sync of his own.
-//!
-//! This is an inner crate of csnap. Programs should use the crate `csnap` instead.
 
 use std::future::Future;
 

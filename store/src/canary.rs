@@ -1,11 +1,19 @@
-//! Deliberate breaks of the rules on damage and recovery, each of which the simulation must catch. Without the feature `canary`
+//! Deliberate breaks of the store's safety rules, each of which the simulation must catch. Without the feature `canary`
 //! there are none. They reach into the disk's procedures too, so they are set for a thread and not in the core's settings.
 
 /// A rule to break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-#[cfg_attr(not(feature = "canary"), allow(unreachable_pub, reason = "the module is public with the feature"))]
 pub enum Flaw {
+    /// Answer a write when the leader alone has it.
+    AnswerBeforeQuorum,
+    /// Answer queries without asking a majority whether this replica still leads.
+    ReadWhenDeposed,
+    /// Read from the data files alone.
+    SkipOverlay,
+    /// Write a checkpoint, which frees journal space, for entries that the data files do not have yet.
+    FreeBeforeSync,
+    /// Let a new disk keep its predecessor's id, and so its vote. The simulation breaks this rule when it chooses the id.
+    VoteWhenIncomplete,
     /// Store the applied index as the commit index.
     StaleCommit,
     /// Take a zeroed sector of checksums for that of a hole.
@@ -44,21 +52,13 @@ pub enum Flaw {
     ReadBehindFollowers,
 }
 
-#[cfg(feature = "canary")]
 thread_local! {
     /// The rule that the stores of this thread break.
     pub static FLAW: std::cell::Cell<Option<Flaw>> = const { std::cell::Cell::new(None) };
 }
 
 impl Flaw {
-    #[cfg(feature = "canary")]
     pub(crate) fn is_on(self) -> bool {
-        FLAW.get() == Some(self)
-    }
-
-    #[cfg(not(feature = "canary"))]
-    #[allow(clippy::unused_self, reason = "the same call with and without the feature")]
-    pub(crate) fn is_on(self) -> bool {
-        false
+        cfg!(feature = "canary") && FLAW.get() == Some(self)
     }
 }

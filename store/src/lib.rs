@@ -11,13 +11,8 @@
 //!   applying the journal from the checkpoint on always ends in the same bytes. That one rule covers crashes, resync and repair;
 //! - a replica has everything that it ever acknowledged, or it does not vote. Any doubt gives it a new id, as a new disk gets one, so it
 //!   cannot contradict what it promised.
-//!
-//! This is an inner crate of csnap. Programs should use the crate `csnap` instead.
 
-#[cfg(feature = "canary")]
 pub mod canary;
-#[cfg(not(feature = "canary"))]
-mod canary;
 pub mod core;
 pub mod disk;
 pub mod message;

@@ -35,8 +35,6 @@ pub struct Canaries {
     pub files: Option<csnap_client::files::Canary>,
     /// Whoever sends what changed leaves the last range out.
     pub send_too_little: bool,
-    /// Of the stores.
-    pub store: Option<csnap_store::core::Canary>,
 }
 
 /// Kinds of faults.

@@ -1,6 +1,5 @@
 //! Where somebody listens: a numeric address, or a unix socket.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -14,12 +13,26 @@ pub const SOCKET_PATH_BYTES_MAX: usize = 107;
 const UNIX: &str = "unix:";
 
 /// See the module. As text `10.0.0.1:7000`, `[::1]:7000` or `unix:/run/csnap/lockd.sock`; names are not looked up.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    derive_more::Display,
+    derive_more::From,
+)]
 #[serde(try_from = "String", into = "String")]
 pub enum Address {
     /// TCP.
+    #[from]
     Tcp(SocketAddr),
     /// A unix socket, by its absolute path.
+    #[display("{UNIX}{}", _0.display())]
     Unix(PathBuf),
 }
 
@@ -45,12 +58,6 @@ impl Address {
     }
 }
 
-impl From<SocketAddr> for Address {
-    fn from(address: SocketAddr) -> Self {
-        Self::Tcp(address)
-    }
-}
-
 impl FromStr for Address {
     type Err = AddressError;
 
@@ -65,28 +72,7 @@ impl FromStr for Address {
     }
 }
 
-impl TryFrom<String> for Address {
-    type Error = AddressError;
-
-    fn try_from(text: String) -> Result<Self, AddressError> {
-        text.parse()
-    }
-}
-
-impl From<Address> for String {
-    fn from(address: Address) -> Self {
-        address.to_string()
-    }
-}
-
-impl fmt::Display for Address {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Tcp(address) => address.fmt(f),
-            Self::Unix(path) => write!(f, "{UNIX}{}", path.display()),
-        }
-    }
-}
+csnap_proto::stored_as_text!(Address);
 
 #[cfg(test)]
 mod tests {

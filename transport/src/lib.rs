@@ -17,88 +17,22 @@
 //!
 //! *Architecture Invariant*: bytes leave the machine encrypted or not at all. Both ways onto a network, [`check_listen`]
 //! and `dial`, refuse an address that other machines reach while there is no certificate.
-//!
-//! This is an inner crate of csnap. Programs should use the crate `csnap` instead.
 
 mod address;
 #[cfg(feature = "issue")]
 pub mod certificate;
-#[cfg(feature = "shell")]
-mod complaints;
 mod config;
 pub mod config_file;
-#[cfg(feature = "shell")]
-pub mod descriptors;
-#[cfg(feature = "shell")]
-mod explain;
-#[cfg(feature = "shell")]
-pub mod file;
-#[cfg(feature = "shell")]
-pub mod frames;
-#[cfg(feature = "shell")]
-mod hall;
-#[cfg(feature = "shell")]
-pub mod handshake;
 #[cfg(feature = "issue")]
 pub mod issue;
 #[cfg(feature = "shell")]
-pub mod listener;
-#[cfg(feature = "shell")]
-mod metered;
-#[cfg(feature = "shell")]
-#[doc(hidden)]
-pub mod netlink;
-#[cfg(feature = "shell")]
-mod pem;
-#[cfg(feature = "shell")]
-mod port;
-#[cfg(feature = "shell")]
-pub mod procfs;
-#[cfg(feature = "shell")]
-pub mod relay;
-#[cfg(feature = "shell")]
-#[doc(hidden)]
-pub mod rendezvous;
-#[cfg(feature = "shell")]
-mod revocation;
-#[cfg(feature = "shell")]
-pub mod runtime;
-#[cfg(feature = "shell")]
-pub mod secret;
-#[cfg(feature = "shell")]
-#[doc(hidden)]
-pub mod socket_table;
+mod shell;
 mod strangers;
-#[cfg(feature = "shell")]
-mod stream;
-#[cfg(feature = "shell")]
-#[doc(hidden)]
-pub mod tcp;
-#[cfg(feature = "shell")]
-mod tls;
-#[cfg(feature = "shell")]
-mod trust;
-#[cfg(feature = "shell")]
-pub mod unix;
 mod unreached;
-#[cfg(feature = "shell")]
-pub mod users;
 
 pub use address::{Address, AddressError, SOCKET_PATH_BYTES_MAX};
-#[cfg(feature = "shell")]
-pub use complaints::Complaints;
 pub use config::{Account, TlsConfig, check_listen};
 #[cfg(feature = "shell")]
-pub use explain::explain;
-#[cfg(feature = "shell")]
-pub use hall::{Hall, Place};
-#[cfg(feature = "shell")]
-pub use pem::expiry;
-#[cfg(feature = "shell")]
-pub use port::free_port;
+pub use shell::*;
 pub use strangers::{HANDSHAKES_MAX, Source, Strangers, Ticket};
-#[cfg(feature = "shell")]
-pub use stream::{ReadHalf, Stream, WriteHalf};
-#[cfg(feature = "shell")]
-pub use tls::{HANDSHAKE_BYTES_MAX, Tls, is_tls};
 pub use unreached::Unreached;

@@ -54,7 +54,6 @@ pub trait Disk: Sync {
 
 /// Why a queue or a connection is of no more use.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// The guest or the hypervisor has broken a rule.
     #[error("{0}")]

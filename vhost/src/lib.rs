@@ -6,8 +6,6 @@
 //! - `hypervisor`: a workaround for older QEMUs.
 //!
 //! Invariant: a guest can change its memory at any time. So each descriptor is read once, and the disk sees only private copies.
-//!
-//! This is an inner crate of csnap. Programs should use the crate `csnap` instead.
 
 mod block;
 mod connection;

@@ -4,7 +4,6 @@
 //! does not matter to the cluster, and the page outlasts an outage. The page itself is in `page/`, and needs no build step.
 //!
 //! This crate offers no API to other programs. They use the crate `csnap`.
-#![doc(hidden)]
 #![allow(missing_docs, reason = "it is no API")]
 
 mod access;
@@ -23,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::Context;
+use csnap_admin::text::millis;
 use tokio::net::TcpListener;
 
 use self::access::Access;
@@ -52,12 +52,6 @@ pub async fn serve(
         never = Box::pin(watch.run()) => match never {},
         never = Box::pin(http::serve(listener, &access, &watch)) => match never {},
     }
-}
-
-/// Since 1970.
-fn millis(time: SystemTime) -> u64 {
-    u64::try_from(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis())
-        .unwrap_or(u64::MAX)
 }
 
 #[expect(clippy::disallowed_methods, reason = "the page shows ages")]

@@ -2,7 +2,6 @@
 
 use csnap::{Health, Node, Problem, Status};
 use csnap_admin::PoolName;
-use csnap_admin::stores::word_for;
 use serde_json::{Value, json};
 
 use crate::now_ms;
@@ -87,7 +86,7 @@ fn replicas(status: &Status) -> Vec<Value> {
         let resync = member.replica.as_ref().and_then(|replica| replica.resync);
         json!({
             "node": member.node,
-            "state": word_for(member.role),
+            "state": member.role.to_string(),
             "detail": survey.detail(member),
             "refill": resync.map(|resync| json!({ "done_bytes": resync.done_bytes, "total_bytes": resync.total_bytes })),
         })

@@ -232,7 +232,7 @@ impl AgentCore {
         }
     }
 
-    /// What this node's binaries understand. An exporter that has said nothing predates feature flags.
+    /// What this node's binaries understand. An exporter counts as understanding nothing until it has said more.
     pub(super) fn node_features(&self) -> NodeFeatures {
         let exporter = match (self.exporter.process(), self.exporter_supports) {
             (None, _) => Features::KNOWN,

@@ -9,7 +9,7 @@ use csnap_proto::{Name, SessionId, Time};
 
 use super::lock::Look;
 
-/// What an agent publishes. Older agents read and write only the first parts.
+/// What an agent publishes.
 pub(super) type Description = (NodeInfo, NodeFeatures, NodeDetails, Option<ExporterTrouble>);
 
 /// Another node.
@@ -71,7 +71,9 @@ impl Members {
 
     /// One came or changed. A description that does not decode is another version's: it does not take part.
     pub(super) fn up(&mut self, now: Time, me: &Name, member: Member) {
-        let Ok((info, rest)) = postcard::take_from_bytes::<NodeInfo>(&member.info) else {
+        let Ok((info, features, details, exporter_trouble)) =
+            postcard::from_bytes::<Description>(&member.info)
+        else {
             self.down(member.session);
             return;
         };
@@ -82,9 +84,6 @@ impl Members {
         let changed = before.is_some_and(|peer| peer.info.priority != info.priority);
         let ready_since = before.and_then(|peer| peer.ready_since).filter(|_| !changed).unwrap_or(now);
         let ready_since = info.standby_ready.then_some(ready_since);
-        let (features, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let (details, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let exporter_trouble = postcard::from_bytes(rest).unwrap_or_default();
         self.peers.insert(
             member.session,
             Peer { node: member.node, info, features, details, exporter_trouble, ready_since },

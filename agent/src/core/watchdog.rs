@@ -16,7 +16,6 @@ const KILL_AFTER_CHECKS: u32 = 20;
 
 /// What the kernel shows of a thread. A process has the greatest value of its threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Activity {
     /// It waits for an event or a lock.
     Asleep,

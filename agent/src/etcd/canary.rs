@@ -13,4 +13,4 @@ pub enum Canary {
 }
 
 /// The one rule that this session breaks: none, outside tests.
-pub type Broken = csnap_lockd::broken::Broken<Canary>;
+pub type Broken = csnap_proto::canary::Broken<Canary>;

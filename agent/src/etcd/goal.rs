@@ -77,7 +77,7 @@ impl Standing {
     pub(super) fn next(&mut self, op: &LockOp, scene: &Scene<'_>) -> Next {
         match op {
             LockOp::Lock { resource, mode: Mode::Cr, flags, owner: None }
-                if resource == scene.resource && flags.without(Flags::NOQUEUE) == Flags::NONE =>
+                if resource == scene.resource && flags.difference(Flags::NOQUEUE) == Flags::NONE =>
             {
                 self.read(scene)
             }

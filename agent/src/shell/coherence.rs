@@ -90,7 +90,7 @@ impl From<StorageError> for Stop {
 
 async fn test(caller: &mut Caller, pool: &Path, tcp: &str) -> Result<(), Stop> {
     let storage = super::pool::open(pool, true).await?;
-    let id = u64::from_le_bytes(*draw().map_err(|_| Stop::Interrupted)?.first_chunk().expect("16 bytes"));
+    let id = u64::from_le_bytes(draw());
     let call = caller.call(tcp).await.map_err(|_| Stop::Interrupted)?;
     let mut peer = Peer { caller, call, id };
     for _ in 0..FILES {

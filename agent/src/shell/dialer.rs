@@ -5,13 +5,13 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use csnap_proto::message::local::{FAILURE_BYTES_MAX, FromAgent, TlsFiles};
 use csnap_storage::{Access, BLOCK_BYTES, Storage, StorageError};
 use csnap_transport::handshake::{self, Credentials, PoolSecret, SECRET_FILE};
 use csnap_transport::{Stream, Tls, TlsConfig, Unreached};
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tracing::warn;
@@ -111,14 +111,10 @@ impl Dialer {
     /// Logs a refusal once, and has it shown in `csnap status` until a handshake succeeds.
     async fn report(&self, mut refusal: Option<String>) {
         refusal.iter_mut().for_each(|why| why.truncate(why.floor_char_boundary(FAILURE_BYTES_MAX)));
-        if std::mem::replace(&mut *self.last_refusal(), refusal.clone()) != refusal {
+        if std::mem::replace(&mut *self.refusal.lock(), refusal.clone()) != refusal {
             refusal.iter().for_each(|why| warn!("{why}"));
             let _ = self.events.send(Event::Input(Input::ServerRefused(refusal))).await;
         }
-    }
-
-    fn last_refusal(&self) -> MutexGuard<'_, Option<String>> {
-        self.refusal.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn dial(&self, tcp: &str) -> Result<TcpStream, Unreached> {

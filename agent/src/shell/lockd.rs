@@ -1,15 +1,13 @@
 //! The connection to lockd: made, fed and dropped as the client core says.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
 use csnap_lockd::client::{ClientInput, Lockds};
 use csnap_proto::Frame;
-use csnap_proto::frame::{FrameDecoder, encode};
-use csnap_proto::message::lock::{FromLockd, ToLockd};
+use csnap_proto::message::lock::ToLockd;
 use csnap_transport::frames;
-use tokio::io::AsyncWriteExt;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tracing::warn;
@@ -23,7 +21,7 @@ const OUTGOING_MAX: usize = 2048;
 
 struct Current {
     attempt: u64,
-    outgoing: mpsc::Sender<Bytes>,
+    outgoing: mpsc::Sender<Frame<ToLockd>>,
     task: JoinHandle<()>,
 }
 
@@ -65,11 +63,7 @@ impl Link {
                 if lockds.has_met_other_cluster() {
                     error += &cure;
                 }
-                if std::mem::replace(
-                    &mut *last_error.lock().unwrap_or_else(PoisonError::into_inner),
-                    error.clone(),
-                ) != error
-                {
+                if std::mem::replace(&mut *last_error.lock(), error.clone()) != error {
                     warn!("{error}");
                 }
                 error.truncate(error.floor_char_boundary(csnap_proto::message::local::FAILURE_BYTES_MAX));
@@ -88,12 +82,8 @@ impl Link {
 
     /// False when the connection is not there any more, or does not take it.
     pub(super) fn send(&self, attempt: u64, frame: &Frame<ToLockd>) -> bool {
-        let Some(current) = self.current.as_ref().filter(|current| current.attempt == attempt) else {
-            return false;
-        };
-        let mut bytes = BytesMut::new();
-        encode(frame, &mut bytes);
-        current.outgoing.try_send(bytes.freeze()).is_ok()
+        let current = self.current.as_ref().filter(|current| current.attempt == attempt);
+        current.is_some_and(|current| current.outgoing.try_send(frame.clone()).is_ok())
     }
 
     fn drop_current(&mut self) {
@@ -107,28 +97,12 @@ async fn converse(
     lockds: &Lockds,
     attempt: u64,
     hint: Option<SocketAddr>,
-    mut queue: mpsc::Receiver<Bytes>,
+    queue: mpsc::Receiver<Frame<ToLockd>>,
     events: &Events,
 ) -> anyhow::Result<()> {
     let stream = lockds.connect_any(attempt, hint).await.map_err(anyhow::Error::msg)?;
     let _ = events.send(Event::Input(Input::Lockd(ClientInput::Connected { attempt }))).await;
-    let (mut reader, mut writer) = stream.into_split();
-    let read = async {
-        let mut decoder = FrameDecoder::default();
-        while let Some(frame) = frames::next::<FromLockd>(&mut reader, &mut decoder).await? {
-            let _ = events.send(Event::Input(Input::Lockd(ClientInput::Received { attempt, frame }))).await;
-        }
-        anyhow::Ok(()) // lockd closes the connection to send us to the leader.
-    };
-    let write = async {
-        while let Some(bytes) = queue.recv().await {
-            writer.write_all(&bytes).await?;
-            writer.flush().await?;
-        }
-        anyhow::Ok(())
-    };
-    tokio::select! {
-        result = read => result,
-        result = write => result,
-    }
+    // lockd closes the connection to send us to the leader.
+    let received = |frame| Event::Input(Input::Lockd(ClientInput::Received { attempt, frame }));
+    Ok(frames::converse(stream, queue, events, received).await?)
 }

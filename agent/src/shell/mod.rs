@@ -33,6 +33,7 @@ use anyhow::Context;
 use csnap_lockd::client::{ClientConfig, ClientInput, ClientOutput, Identity};
 use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::{InstanceId, Name, RequestId, Secret, SessionId, Time};
+use csnap_transport::os::{draw, now};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
@@ -79,26 +80,12 @@ enum Event {
 
 type Events = mpsc::Sender<Event>;
 
-/// This machine's clock as cores know it.
-fn now() -> Time {
-    let t = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    let seconds = u64::try_from(t.tv_sec).unwrap_or(0);
-    Time(seconds * 1_000_000 + u64::try_from(t.tv_nsec).unwrap_or(0) / 1000)
-}
-
-fn draw() -> anyhow::Result<[u8; 16]> {
-    let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|error| anyhow::anyhow!("cannot get random bytes: {error}"))?;
-    Ok(bytes)
-}
-
 fn draw_identity() -> anyhow::Result<Identity> {
-    Ok(Identity { session: SessionId(draw()?), secret: Secret(draw()?) })
+    Ok(Identity { session: SessionId(draw()), secret: Secret(draw()) })
 }
 
 /// What an installed host knows of a pool besides its configuration.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Installation {
     /// The [lockspace](AgentCore::in_lockspace) of the server's election.
     pub lockspace: Option<Name>,
@@ -199,7 +186,7 @@ impl Agent {
         let client = ClientConfig { node: config.node.clone(), lease_ms, renew_ms: config.renew_ms };
         let is_alive = |process| same_boot && process::is_alive(process);
         let core = AgentCore::new(now(), core, client, draw_identity()?, saved, is_alive);
-        let instance = InstanceId(draw()?);
+        let instance = InstanceId(draw());
         tokio::spawn(tell_floor(config.pool.clone(), events.clone()));
         let caller = |identity| server::Caller::new(dialer.clone(), config.node.clone(), instance, identity);
         Ok(Self {

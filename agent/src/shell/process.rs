@@ -7,10 +7,11 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::os::fd::OwnedFd;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use csnap_transport::procfs::Stat;
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -70,7 +71,7 @@ impl Children {
         let pid = child.id().ok_or("the process exited immediately")?;
         // Not reaped yet, so the number is still its own, also if it has ended.
         let process = Process { pid, started: start_of_child(pid).unwrap_or(0) };
-        self.waited.lock().unwrap_or_else(PoisonError::into_inner).insert(process);
+        self.waited.lock().insert(process);
         let (events, waited) = (self.events.clone(), self.waited.clone());
         tokio::spawn(async move {
             match child.wait().await {
@@ -84,7 +85,7 @@ impl Children {
 
     /// Reports the end of a process that is not our child.
     pub(super) fn watch(&self, process: Process) {
-        if !self.waited.lock().unwrap_or_else(PoisonError::into_inner).insert(process) {
+        if !self.waited.lock().insert(process) {
             return;
         }
         // A thread, for tokio waits for children and sockets only; there are one or two such processes in an agent's life.
@@ -137,7 +138,7 @@ impl Sockets {
 }
 
 async fn report(process: Process, events: &Events, waited: &Mutex<BTreeSet<Process>>) {
-    waited.lock().unwrap_or_else(PoisonError::into_inner).remove(&process);
+    waited.lock().remove(&process);
     // The main loop may be gone; then nobody needs to know.
     let _ = events.send(Event::Input(Input::Ended(process))).await;
 }

@@ -11,7 +11,7 @@ use std::fs::File;
 use std::io::{ErrorKind, Seek, SeekFrom};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use csnap_client::Volume;
@@ -22,6 +22,7 @@ use csnap_proto::{Name, Target};
 use csnap_storage::Identity;
 use csnap_storage::pool::is_directory;
 use csnap_storage::posix::identity_of;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 pub use self::file::record_as_raw;

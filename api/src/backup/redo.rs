@@ -21,10 +21,10 @@ use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use anyhow::Context;
 use csnap_proto::blob::is_zero;
+use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs, syncfs};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -61,7 +61,7 @@ pub(super) fn append(log: &Mutex<File>, image: &File, offset: u64, content: &[u8
     entry.extend(old.chunks(SECTOR_BYTES).flat_map(|sector| crc32fast::hash(sector).to_le_bytes()));
     entry.extend(if is_hole { &[] } else { content });
     entry.extend(crc32fast::hash(&entry).to_le_bytes());
-    log.lock().unwrap_or_else(PoisonError::into_inner).write_all(&entry)
+    log.lock().write_all(&entry)
 }
 
 /// Refuses a log that the file system may have no room to apply. On copy-on-write file systems, an overwrite takes new space too.

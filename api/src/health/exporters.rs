@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use csnap_admin::Cure;
+use csnap_admin::exporters::WAIT_SECONDS_MAX;
 use csnap_control::exporter::Stall;
 use csnap_proto::Name;
 use csnap_proto::message::local::ExporterTrouble;
 
-use super::{FENCED_CURE, Finding, Severity, down, warning};
+use super::{Finding, Severity, down, warning};
 use crate::observation::Observation;
-use csnap_admin::Cure;
-use csnap_admin::exporters::WAIT_SECONDS_MAX;
 
 const UNRESPONSIVE_CURE: &str =
     "its agent replaces a frozen exporter after 20 s; if this lasts, check that node's storage and load";
@@ -42,9 +42,7 @@ fn reported_exporters(seen: &Observation) -> BTreeSet<Finding> {
             ExporterTrouble::Unresponsive if local.is_none_or(|local| !local.is_exporter_silent) => {
                 warning(format!("the exporter of {node} does not answer"), UNRESPONSIVE_CURE)
             }
-            ExporterTrouble::Fenced if local.is_none() => {
-                warning(format!("the exporter of {node} is fenced"), FENCED_CURE)
-            }
+
             ExporterTrouble::RequestHangs(target) if local.is_none() && !seen.has_store_outage() => warning(
                 format!(
                     "a request to {target} on node {node} has been waiting for over {WAIT_SECONDS_MAX} s"
@@ -90,16 +88,14 @@ pub(super) fn guests(seen: &Observation) -> Vec<Finding> {
 /// The guests of this host whose requests get no answer for a known reason.
 fn stalls(seen: &Observation) -> impl Iterator<Item = Finding> {
     let all = seen.local.iter().flat_map(|node| node.stalls.iter().map(|stall| (&node.name, stall)));
-    all.filter_map(|(node, (target, stall))| match stall {
-        Stall::NoSpace => Some(down(
-            format!("writes to {target} on node {node} wait for free space"),
-            super::space::make_space(),
-        )),
+    all.map(|(node, (target, stall))| match stall {
+        Stall::NoSpace => {
+            down(format!("writes to {target} on node {node} wait for free space"), super::space::make_space())
+        }
         // Only a warning, because one guest can cause this by itself.
-        Stall::FailedQueue(why) => Some(warning(
+        Stall::FailedQueue(why) => warning(
             format!("a vhost-user queue of {target} on node {node} has stopped: {why}"),
             "check that the guest's memory is shared, and restart the guest",
-        )),
-        _ => None,
+        ),
     })
 }

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use csnap_admin::{Cure, group, text};
 use csnap_control::store::Role;
 use csnap_proto::Name;
 
@@ -9,7 +10,6 @@ use super::{Finding, Severity, warning};
 use crate::observation::Observation;
 use crate::status::{Node, NodeState};
 use crate::volume::Volume;
-use csnap_admin::{Cure, group, text};
 
 /// Clocks may differ by this much. They date snapshots and certificates.
 const CLOCK_SECONDS_MAX: i64 = 5;

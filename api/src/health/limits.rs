@@ -1,10 +1,10 @@
 //! Warns before a count that grows with the pool reaches its limit.
 
+use csnap_admin::Cure;
 use csnap_proto::limits::{CONNECTIONS_MAX, SESSIONS_MAX};
 
 use super::{Finding, warning};
 use crate::observation::Observation;
-use csnap_admin::Cure;
 
 /// The rest leaves time to act.
 const WARN_PERCENT: usize = 80;

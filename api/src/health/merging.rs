@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use csnap_admin::Cure;
 use csnap_proto::message::merge::Stall;
 
 use super::{Finding, Severity};
 use crate::observation::Observation;
-use csnap_admin::Cure;
 
 pub(super) fn merging(seen: &Observation) -> Vec<Finding> {
     // Merging waits for every lost host.

@@ -1,11 +1,11 @@
 //! The health of all pools as one.
 
+use csnap_admin::installed::{Installed, command_for};
+use csnap_admin::{Cure, PoolName};
 use futures_util::future::join_all;
 
 use super::{Health, Problem, warning};
 use crate::cluster::Cluster;
-use csnap_admin::installed::{Installed, command_for};
-use csnap_admin::{Cure, PoolName};
 
 /// These checks are about what all pools share.
 const OF_THE_HOSTS: [&str; 5] = ["certificates", "links", "quorum", "members", "clocks"];

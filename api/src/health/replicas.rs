@@ -1,12 +1,12 @@
 //! Judges the stores of a replicated pool.
 
+use csnap_admin::stores::Survey;
+use csnap_admin::{Cure, text};
 use csnap_control::store::{Replica, Role};
 use csnap_storage::replicated::protocol::REPLICAS_MAX;
 
 use super::{FREE_BYTES_MIN, Finding, Severity, warning};
 use crate::observation::Observation;
-use csnap_admin::stores::{self, Survey};
-use csnap_admin::{Cure, text};
 
 impl Observation {
     /// Without its stores, or on a read-only file system, nothing in a pool works. So the other checks leave out what follows from that.
@@ -45,7 +45,7 @@ pub(super) fn replicas(seen: &Observation) -> Vec<Finding> {
                 ),
                 false => diagnosis.cure,
             };
-            warning(format!("the replica of {node} is {}{detail}", stores::word_for(member.role)), cure)
+            warning(format!("the replica of {node} is {}{detail}", member.role), cure)
         }));
         if member.replica.as_ref().is_some_and(|replica| replica.lost_blocks > 0) {
             found.push(warning(

@@ -1,11 +1,11 @@
 //! Whether the pool can take writes.
 
+use csnap_admin::file_system::FileSystem;
+use csnap_admin::{Cure, text};
 use csnap_control::store::{MemberView, Role};
 
 use super::{FREE_BYTES_MIN, Finding, Severity, warning};
 use crate::observation::Observation;
-use csnap_admin::file_system::FileSystem;
-use csnap_admin::{Cure, text};
 
 /// A pool is nearly full with less than this share of its space free.
 const FREE_PERCENT_MIN: u64 = 10;

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use csnap_client::{RequestError, Volume};
 use csnap_nbd_export::shell::serve::serve_one;
 use csnap_nbd_export::{
-    Attempt, Bitmap, Bitmaps, BlockExtent, ErrorKind, Export, ExportError, ExportInfo, Exports, Listed,
-    OpenError, Zeroing,
+    Bitmap, Bitmaps, BlockExtent, ErrorKind, Export, ExportError, ExportInfo, Exports, Listed, OpenError,
+    Zeroing,
 };
 use tokio::net::UnixStream;
 use tokio::sync::watch;
@@ -60,14 +60,6 @@ impl Exports for Target {
 impl Export for Target {
     fn size_bytes(&self) -> u64 {
         self.0.size_bytes()
-    }
-
-    fn try_read(&self, _: u64, _: &mut [u8]) -> Attempt {
-        Attempt::WouldBlock
-    }
-
-    fn try_write(&self, _: u64, _: &[u8]) -> Attempt {
-        Attempt::WouldBlock
     }
 
     async fn read(&self, offset: u64, len: usize) -> Result<Bytes, ExportError> {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use csnap_admin::agents;
 use csnap_client::Volume as Attached;
 use csnap_proto::message::operate::VolumeInfo;
 use csnap_proto::{Epoch, Feature, RequestToken};
@@ -13,7 +14,6 @@ use crate::session::{Session, live};
 use crate::staging::{Draft, Room, Shape, Writer};
 use crate::stream::Identity;
 use crate::{diff, sector, sparse};
-use csnap_admin::agents;
 
 /// One pass over the snapshots.
 struct Transfer<'a> {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
+use csnap_admin::text::{self, system_time, utc};
 use csnap_backup::core::expiry::Rule;
 use csnap_backup::core::history::{Found, History};
 use csnap_backup::core::inventory::State;
@@ -14,7 +15,6 @@ use super::handle::{Repository, target_of};
 use super::properties::local_ms;
 use crate::error::{Result, fail};
 use crate::selector::Selector;
-use csnap_admin::text::{self, system_time, utc};
 
 /// A backup in a repository: one snapshot, or several that were taken together.
 #[derive(Clone, Debug)]

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use csnap_admin::text;
 use csnap_backup::core::history::Found;
 use csnap_backup::core::{Piece, Reader};
 use csnap_backup::format::Image;
@@ -30,7 +31,6 @@ use crate::staging::{Draft, Room, Shape, Writer};
 use crate::stream::Identity;
 use crate::volume::Layout;
 use crate::{base, label};
-use csnap_admin::text;
 
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
 

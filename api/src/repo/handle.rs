@@ -1,6 +1,5 @@
 //! An open repository, and its upkeep.
 
-use std::fmt;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -27,19 +26,14 @@ const RATE_MIN: u64 = 16 << 10;
 /// offsite.restore_to_file("vm1@monday", "vm1.img".as_ref()).await?;
 /// # Ok(()) }
 /// ```
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Repository({name:?})")]
 pub struct Repository {
     pub(super) cluster: Cluster,
     pub(super) name: Name,
     pub(super) core: core::Repository,
     /// Only the backups of a cluster whose id begins with this are seen.
     pub(super) origin: String,
-}
-
-impl fmt::Debug for Repository {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_tuple("Repository").field(&self.name).finish()
-    }
 }
 
 /// The result of [`Repository::verify`].

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
+use csnap_admin::Cure;
+use csnap_admin::text::{self, system_time};
 use csnap_proto::message::label::DRAFT;
 use csnap_proto::{Name, WallMillis};
 
@@ -10,8 +12,6 @@ use super::records::Wanted;
 use super::state::{Check, FAILURE, UPKEEP, WANTED};
 use crate::schedule::Schedule;
 use crate::volume::Volume;
-use csnap_admin::Cure;
-use csnap_admin::text::{self, system_time};
 
 /// A backup is overdue after two intervals and this.
 const GRACE: Duration = Duration::from_secs(300);

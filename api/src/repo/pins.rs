@@ -1,16 +1,16 @@
 //! Keeps the backups that a restore or a server reads from being pruned.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use csnap_backup::ErrorKind;
 use csnap_backup::format::BackupId;
+use csnap_transport::os::draw;
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::handle::Repository;
-use csnap_admin::random::draw;
 
 const RENEW_EVERY: Duration = Duration::from_secs(300);
 
@@ -27,7 +27,7 @@ pub(super) struct Pins {
 
 impl Pins {
     pub(super) fn new(repository: &Repository) -> anyhow::Result<Self> {
-        let [a, b, c, d, ..]: [u8; 16] = draw()?;
+        let [a, b, c, d, ..]: [u8; 16] = draw();
         Ok(Self {
             repository: repository.clone(),
             reader: u32::from_le_bytes([a, b, c, d]),
@@ -35,13 +35,9 @@ impl Pins {
         })
     }
 
-    fn backups(&self) -> MutexGuard<'_, BTreeSet<BackupId>> {
-        self.backups.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Only warns if it fails, because a key that may only read must still restore.
     pub(super) async fn add(&self, ids: Vec<BackupId>) {
-        let new = Vec::from_iter(ids.into_iter().filter(|id| self.backups().insert(*id)));
+        let new = Vec::from_iter(ids.into_iter().filter(|id| self.backups.lock().insert(*id)));
         let Repository { core, cluster, .. } = &self.repository;
         for id in new {
             let why = match timeout(WRITE_WITHIN, core.pin(id, self.reader)).await {
@@ -64,7 +60,7 @@ impl Pins {
 
     /// Renews the pins during `work`, and then removes them. If this is cancelled, they run out.
     pub(super) async fn during<T>(&self, work: impl Future<Output = T>) -> T {
-        let (core, all) = (&self.repository.core, || stream::iter(self.backups().clone()));
+        let (core, all) = (&self.repository.core, || stream::iter(self.backups.lock().clone()));
         let renew = async {
             loop {
                 sleep(RENEW_EVERY).await;

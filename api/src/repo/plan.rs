@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use csnap_admin::text;
 use csnap_backup::core::history::{Found, VolumeKey};
 use csnap_backup::core::inventory::{Inventory, Member, State};
 use csnap_proto::Name;
@@ -11,7 +12,6 @@ use super::handle::target_of;
 use super::properties::{Properties, StoredSchedule, source_of};
 use crate::error::fail;
 use crate::event::Events;
-use csnap_admin::text;
 
 /// One volume to restore.
 #[derive(Clone)]

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use csnap_admin::text;
 use csnap_backup::core::inventory::Inventory;
 use csnap_proto::Name;
 use csnap_proto::message::policy::{Scope, is_pattern};
@@ -11,7 +12,6 @@ use super::handle::Repository;
 use super::plan::Chain;
 use super::properties::StoredSchedule;
 use crate::schedule::{self, Schedule};
-use csnap_admin::text;
 
 impl Repository {
     /// Sets the patterns that a lost cluster had in the end.

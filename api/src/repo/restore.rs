@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use csnap_admin::text;
 use csnap_backup::core::history::{Found, History, VolumeKey, breaks};
 use csnap_backup::core::inventory::Inventory;
 use csnap_proto::message::label::{DRAFT_OF, RESTORED};
@@ -19,7 +20,6 @@ use crate::diff;
 use crate::error::{Code, Error, Result, code_of, fail, unless_missing};
 use crate::selector::SnapshotRange;
 use crate::session::live;
-use csnap_admin::text;
 
 /// The settings of [`Repository::restore`].
 #[derive(Clone, Debug, Default)]

@@ -14,9 +14,11 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use csnap_admin::installed::HostSummary;
 use csnap_backup::core::RepositoryPolicy;
 use csnap_proto::message::policy::{PolicyRequest, TEXT_BYTES_MAX};
 use csnap_proto::{Name, RequestToken};
+use csnap_transport::os::draw;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
@@ -30,8 +32,6 @@ use crate::cluster::Cluster;
 use crate::error::{Code, code_of};
 use crate::label;
 use crate::session::Session;
-use csnap_admin::installed::HostSummary;
-use csnap_admin::random::draw;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -59,7 +59,7 @@ pub async fn run(cluster: Cluster) -> anyhow::Result<()> {
         let runner = Runner {
             cluster: cluster.clone(),
             name,
-            id: RequestToken(draw()?),
+            id: RequestToken(draw()),
             agenda,
             uploads,
             downloads,
@@ -88,18 +88,9 @@ struct Runner {
 }
 
 /// A node that makes no progress leaves the turn to the others for a while.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
+#[display("no progress for {} s; check the repository's mount or server there", _0.as_secs())]
 struct Stalled(Duration);
-
-impl std::fmt::Display for Stalled {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            formatter,
-            "no progress for {} s; check the repository's mount or server there",
-            self.0.as_secs()
-        )
-    }
-}
 
 impl Runner {
     async fn run(mut self) {

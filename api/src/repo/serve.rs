@@ -11,8 +11,8 @@ use csnap_backup::core::{Cache, Reader};
 use csnap_backup::format::{BackupId, Image};
 use csnap_nbd_export::shell::{Listener, serve};
 use csnap_nbd_export::{
-    Attempt, Bitmap, Bitmaps, BlockExtent, ErrorKind, Export, ExportError, ExportInfo, Exports, Listed,
-    OpenError, Zeroing,
+    Bitmap, Bitmaps, BlockExtent, ErrorKind, Export, ExportError, ExportInfo, Exports, Listed, OpenError,
+    Zeroing,
 };
 use futures_util::future::select;
 use tokio::sync::Mutex;
@@ -141,10 +141,6 @@ impl Export for Served {
         self.reader.size_bytes()
     }
 
-    fn try_read(&self, _: u64, _: &mut [u8]) -> Attempt {
-        Attempt::WouldBlock
-    }
-
     async fn read(&self, offset: u64, len: usize) -> Result<Bytes, ExportError> {
         self.reader.read(&self.cache, offset..offset + len as u64).await.map_err(|error| self.failed(&error))
     }
@@ -162,10 +158,6 @@ impl Export for Served {
 
     async fn flush(&self) -> Result<(), ExportError> {
         Ok(())
-    }
-
-    fn try_write(&self, _: u64, _: &[u8]) -> Attempt {
-        Attempt::Failed(read_only())
     }
 
     async fn write(&self, _: u64, _: Bytes) -> Result<(), ExportError> {

@@ -1,6 +1,5 @@
 //! The repositories that a host knows: one file for each, with its location and its secrets.
 
-use std::fmt;
 use std::fs::{self, DirBuilder, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, fchown};
@@ -8,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
+use csnap_admin::installed::Installed;
 use csnap_backup::format::Key;
 use csnap_backup::shell::{CacheDirectory, Directory, S3, S3Options, System};
 use csnap_backup::{Store, core};
@@ -20,31 +20,23 @@ use super::handle::Repository;
 use crate::base::check_owner;
 use crate::cluster::Cluster;
 use crate::error::{Result, fail, unless_missing};
-use csnap_admin::installed::Installed;
 
 /// Where a repository is. It is displayed without secrets.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, derive_more::Display)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Location {
     /// A directory, which may be on a network file system.
+    #[display("{}", _0.display())]
     Directory(PathBuf),
     /// A bucket.
+    #[display("s3://{path}")]
     S3 {
         /// `BUCKET` or `BUCKET/PREFIX`.
         path: String,
         /// How to reach it.
         server: S3Options,
     },
-}
-
-impl fmt::Display for Location {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Directory(path) => path.display().fmt(formatter),
-            Self::S3 { path, .. } => write!(formatter, "s3://{path}"),
-        }
-    }
 }
 
 impl Location {

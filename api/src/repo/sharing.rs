@@ -23,7 +23,8 @@ use crate::cluster::Cluster;
 type Removals = BTreeMap<String, u64>;
 
 /// What a host passes on about one name. It has secrets.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize, derive_more::Debug)]
+#[debug("SharedRepository {{ removals: {removals:?}, .. }}")]
 pub struct SharedRepository {
     settings: Option<Settings>,
     removals: Removals,
@@ -36,12 +37,6 @@ pub struct RepositorySummary {
     pub present: Option<(String, String)>,
     changed_ms: Option<u64>,
     removals: Removals,
-}
-
-impl std::fmt::Debug for SharedRepository {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("SharedRepository").field("removals", &self.removals).finish_non_exhaustive()
-    }
 }
 
 impl Settings {

@@ -1,9 +1,9 @@
 //! What the labels of a volume remember of its backups, so that any node can tell without a repository.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::time::{Duration, SystemTime};
 
+use csnap_admin::text::{self, system_time};
 use csnap_backup::Host;
 use csnap_backup::core::history::{History, VolumeKey};
 use csnap_backup::format::{BackupId, Image, Key};
@@ -19,7 +19,6 @@ use crate::consent::{Consent, Loss};
 use crate::session::Session;
 use crate::volume::Volume;
 use crate::{base, label};
-use csnap_admin::text::{self, system_time};
 
 /// With a repository's name: when the newest snapshot that it has was taken, in milliseconds since 1970.
 pub(super) const LAST: &str = "csnap/backup/";
@@ -66,8 +65,9 @@ pub struct LastBackup {
 }
 
 /// A scheduled backup that has been running for a second or more.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[non_exhaustive]
+#[display("running on node {node}, at {} of {}", text::size(*done_bytes), text::size(*total_bytes))]
 pub struct RunningBackup {
     /// The node that makes it.
     pub node: Name,
@@ -75,18 +75,6 @@ pub struct RunningBackup {
     pub done_bytes: u64,
     /// The length of those changes.
     pub total_bytes: u64,
-}
-
-impl fmt::Display for RunningBackup {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            formatter,
-            "running on node {}, at {} of {}",
-            self.node,
-            text::size(self.done_bytes),
-            text::size(self.total_bytes)
-        )
-    }
 }
 
 impl Volume {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use csnap_admin::text::{self, system_time};
 use csnap_backup::core::Retention;
 use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
 use csnap_proto::{Name, Target, VolumeId};
@@ -13,7 +14,6 @@ use crate::cluster::Cluster;
 use crate::consent::Loss;
 use crate::session::Session;
 use crate::trash;
-use csnap_admin::text::{self, system_time};
 
 pub(super) type Settings = (Rule, ScheduleOptions);
 

@@ -1,6 +1,5 @@
 //! A time of day in a time zone.
 
-use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
@@ -52,7 +51,8 @@ impl FromStr for Zone {
 }
 
 /// A time of day in a time zone. It is displayed as `02:30 Europe/Berlin`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{:02}:{:02} {}", _0.minute / 60, _0.minute % 60, _0.zone)]
 pub struct TimeOfDay(pub(super) policy::TimeOfDay);
 
 impl TimeOfDay {
@@ -107,12 +107,6 @@ impl TimeOfDay {
         };
         let (time, zone) = (time.unwrap_or(old_time), zone.unwrap_or(old_zone));
         (time != (0, 0) || zone != Zone::utc()).then(|| Self::in_zone(time, zone)).transpose()
-    }
-}
-
-impl fmt::Display for TimeOfDay {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{:02}:{:02} {}", self.0.minute / 60, self.0.minute % 60, self.0.zone)
     }
 }
 

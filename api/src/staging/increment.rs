@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use csnap_admin::agents;
 use csnap_proto::limits::VOLUME_BYTES_MAX;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest};
 use csnap_proto::message::staging::{PARKED, StagingRequest};
@@ -22,7 +23,6 @@ use crate::resize::check_not_truncated;
 use crate::session::{Session, live, unexpected};
 use crate::stream::{Header, Identity};
 use crate::{diff, owner, sparse};
-use csnap_admin::agents;
 
 /// The process that wanted the volume asks again several times within this.
 const MAKE_WAY_FOR: Duration = Duration::from_millis(500);

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
+use csnap_admin::{pool, text};
 use csnap_client::Volume;
 use csnap_proto::blob::is_zero;
 use csnap_proto::message::operate::OperatorRequest;
@@ -19,7 +20,6 @@ use crate::error::fail;
 use crate::resize::resize_detached;
 use crate::session::{Session, live};
 use crate::sparse;
-use csnap_admin::{pool, text};
 
 /// The guests keep a twentieth of the pool within these bounds. The upper one is twice the level at which a server begins to empty the trash.
 const RESERVE_BYTES: (u64, u64) = (16 << 20, 2 << 30);

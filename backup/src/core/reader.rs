@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 
 use super::repository::{REQUESTS_AT_ONCE, Repository, Span, damaged, missing};
 use super::slab::{SLAB_BLOCKS, Slabs};
@@ -247,7 +248,7 @@ struct Recent<T>(Mutex<VecDeque<(Place, Slot<T>)>>);
 
 impl<T> Recent<T> {
     fn slot(&self, place: Place) -> Slot<T> {
-        let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.0.lock();
         let found = recent.iter().position(|(other, _)| *other == place).and_then(|at| recent.remove(at));
         let slot = found.map(|(_, slot)| slot).unwrap_or_default();
         recent.push_front((place, slot.clone()));

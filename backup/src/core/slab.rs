@@ -1,6 +1,8 @@
 //! Reused memory for the regions of a restore. Page faults on fresh memory would take a third of its time.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::format::BLOCK_BYTES;
 
@@ -13,7 +15,7 @@ pub(super) struct Slabs(Arc<Mutex<Vec<Vec<u8>>>>);
 impl Slabs {
     /// The caller overwrites every block, because they may hold earlier data.
     pub(super) fn take(&self, blocks: usize) -> Slab {
-        let mut bytes = self.0.lock().unwrap_or_else(PoisonError::into_inner).pop().unwrap_or_default();
+        let mut bytes = self.0.lock().pop().unwrap_or_default();
         bytes.resize(blocks * BLOCK_BYTES, 0);
         Slab { bytes, home: self.clone() }
     }
@@ -39,6 +41,6 @@ impl AsRef<[u8]> for Slab {
 
 impl Drop for Slab {
     fn drop(&mut self) {
-        self.home.0.lock().unwrap_or_else(PoisonError::into_inner).push(std::mem::take(&mut self.bytes));
+        self.home.0.lock().push(std::mem::take(&mut self.bytes));
     }
 }

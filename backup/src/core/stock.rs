@@ -17,22 +17,6 @@ pub(super) struct Stock<'a> {
 }
 
 impl Repository {
-    /// Those backups that lack an index, or need a pack that is missing, cut or marked. It reads no pack, so it is quick, and may name
-    /// one that can still be restored. It `marks` such packs if asked to.
-    pub async fn suspects(
-        &self,
-        records: &BTreeMap<BackupId, Record>,
-        marks: bool,
-    ) -> Result<BTreeSet<BackupId>> {
-        let (mut stock, mut suspects) = (self.stock(marks).await?, BTreeSet::new());
-        for (&id, record) in records {
-            if !stock.is_whole(id, record).await? {
-                suspects.insert(id);
-            }
-        }
-        Ok(suspects)
-    }
-
     pub(super) async fn stock(&self, marks: bool) -> Result<Stock<'_>> {
         Ok(Stock {
             repository: self,

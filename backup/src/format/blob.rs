@@ -2,8 +2,6 @@
 //!
 //! A blob is its whole length (u32), a nonce, the content, and a tag. The tag binds it to its repository, its object and its offset.
 
-use std::fmt;
-
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize};
 
@@ -13,18 +11,13 @@ const HEADER_BYTES: usize = 4 + NONCE_LEN;
 const TAG_BYTES: usize = 16;
 
 /// All that it takes to read and write a repository.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("Key")]
 pub struct Key {
     #[serde(with = "hex")]
     pub(super) secret: [u8; 32],
     /// Otherwise the secret is public, and tags detect only accidents.
     pub encrypted: bool,
-}
-
-impl fmt::Debug for Key {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("Key")
-    }
 }
 
 impl Key {

@@ -3,8 +3,6 @@
 //! Invariant: every pack, index and record is named after the one backup that wrote it. So no name is used twice, and a late delete
 //! cannot hit a new object.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use crate::Host;
@@ -29,7 +27,10 @@ pub(crate) mod folder {
 pub struct Token(#[serde(with = "hex")] pub [u8; 16]);
 
 /// Identifies one attempt at a backup: its start in seconds, and eight random bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display,
+)]
+#[display("{}", hex::encode(_0))]
 pub struct BackupId([u8; 12]);
 
 impl BackupId {
@@ -51,12 +52,6 @@ impl BackupId {
 
     pub(crate) fn under(self, folder: &str) -> String {
         format!("{folder}/{self}")
-    }
-}
-
-impl fmt::Display for BackupId {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&hex::encode(self.0))
     }
 }
 

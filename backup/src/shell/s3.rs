@@ -7,10 +7,8 @@ mod failure;
 mod http;
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +17,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::path::Path;
 use object_store::{GetOptions, ObjectStore, PutMode, RetryConfig, UpdateVersion};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -41,27 +40,24 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 const DELETES_PER_REQUEST: usize = 250;
 
 /// How requests are signed.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize, derive_more::Debug)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Credentials {
     /// An access key.
     Key {
         /// As in `AWS_ACCESS_KEY_ID`.
+        #[debug(skip)]
         id: String,
         /// As in `AWS_SECRET_ACCESS_KEY`.
+        #[debug(skip)]
         secret: String,
         /// As in `AWS_SESSION_TOKEN`.
+        #[debug(skip)]
         session_token: Option<String>,
     },
     /// The role of this EC2 instance, from its metadata service.
     InstanceRole,
-}
-
-impl fmt::Debug for Credentials {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("Credentials")
-    }
 }
 
 /// How to reach an S3 server.
@@ -341,7 +337,7 @@ impl Store for S3 {
     fn get<'a>(&'a self, name: &'a str, range: Option<Range<u64>>) -> BoxFuture<'a, Result<Option<Bytes>>> {
         Box::pin(async move {
             let get = || self.get_once(name, range.clone());
-            let unreadable = || self.unreadable.lock().unwrap_or_else(PoisonError::into_inner);
+            let unreadable = || self.unreadable.lock();
             if !unreadable().contains(name) {
                 match self.retrying(("read", name), get).await {
                     // MinIO fails or cuts every download of an object that has rotted on its disk.
@@ -368,7 +364,7 @@ impl Store for S3 {
     fn update<'a>(&'a self, name: &'a str, change: &'a Change<'a>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let _alone = self.updating.lock().await;
-            if self.unreadable.lock().unwrap_or_else(PoisonError::into_inner).remove(name) {
+            if self.unreadable.lock().remove(name) {
                 return read_and_replace(self, name, change).await;
             }
             self.retrying(("write", name), || self.update_once(name, change)).await

@@ -3,6 +3,8 @@
 use std::task::{Context, Waker};
 
 use csnap_backup::core::Tuning;
+use csnap_backup::core::expiry::Rule;
+use csnap_backup::core::history::History;
 use csnap_storage::sim::Rng;
 use futures_util::FutureExt;
 
@@ -67,8 +69,10 @@ fn a_host_fetches_no_record_or_index_that_it_has_written() {
         run(cluster.back_up(&repository, &[snapshot])).unwrap();
     }
     bucket.state().log.clear();
-    let records = run(repository.catalog()).unwrap().records;
-    assert_eq!((records.len(), run(repository.suspects(&records, false)).unwrap().len()), (20, 0));
+    let history = History { records: run(repository.catalog()).unwrap().records, ..History::default() };
+    let expiry =
+        run(repository.expiry(&history, &|_| Some(Rule::Keep(<_>::default())), |_| 0, false)).unwrap();
+    assert_eq!((history.records.len(), expiry.suspects.len()), (20, 0));
     assert_eq!(
         Vec::from_iter(bucket.state().log.iter().filter(|(verb, _)| *verb == "get").map(|(_, name)| name)),
         ["roster"]

@@ -82,21 +82,11 @@ pub(crate) enum LockdAction {
 }
 
 /// A lockd as an operator names it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum Whom {
     Address(Address),
     Replica(ReplicaNumber),
     Node(Name),
-}
-
-impl std::fmt::Display for Whom {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Address(address) => address.fmt(f),
-            Self::Replica(number) => number.fmt(f),
-            Self::Node(node) => node.fmt(f),
-        }
-    }
 }
 
 impl std::str::FromStr for Whom {

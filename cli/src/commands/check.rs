@@ -3,9 +3,8 @@
 use std::path::Path;
 
 use anyhow::Context;
-use csnap_admin::fail;
-use csnap_admin::pool;
 use csnap_admin::text::size;
+use csnap_admin::{fail, pool};
 use csnap_server::check::{CheckReport, Finding, SET_ASIDE, Wanted, check};
 use serde_json::{Value, json};
 

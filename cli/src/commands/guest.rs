@@ -8,6 +8,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use csnap::{Cluster, Sharing, Target};
 use csnap_admin::PoolName;
+use csnap_devices::Remote;
 use csnap_exporter::serial_number;
 use csnap_proto::limits::MULTI_BLOCK_BYTES;
 use csnap_proto::message::label::SECTOR_BYTES_DEFAULT;
@@ -16,7 +17,6 @@ use serde_json::{Value, json};
 
 use crate::args::guest::{DiskArgs, LibvirtDisk, QemuDisk, Version};
 use crate::output::{self, quoted};
-use csnap_devices::Remote;
 
 /// How long a guest's requests wait for an exporter: a year, as on a kernel device. QEMU has no setting for an unlimited wait.
 const RECONNECT_SECONDS: u32 = 365 * 86_400;

@@ -7,13 +7,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use csnap_admin::fail;
-use csnap_admin::group;
-use csnap_admin::random::draw;
+use csnap_admin::{fail, group};
 use csnap_lockd::client::Lockds;
 use csnap_proto::limits::GROUP_ADDRESSES_MAX;
 use csnap_proto::message::lock::{SpaceReply, SpaceRequest, SpaceState, SpaceView, Way};
 use csnap_proto::{MigrationId, Name, Term};
+use csnap_transport::os::draw;
 use serde_json::{Value, json};
 
 use crate::args::lockspace::{Action, Lockspaces};
@@ -85,7 +84,7 @@ async fn migrate(lockds: &Lockds, json: bool, name: Name, to: Vec<SocketAddr>) -
             state(known)
         );
     }
-    let way = Way { migration: MigrationId(draw()?), to };
+    let way = Way { migration: MigrationId(draw()), to };
     let began = Instant::now();
     ask_done(lockds, SpaceRequest::Migrate { name: name.clone(), way: way.clone() }).await?;
     loop {

@@ -55,8 +55,7 @@ fn ended(json: bool, result: anyhow::Result<u8>, failed: u8) -> ExitCode {
 
 /// One thread: a command asks for a signal at the death of the thread that started it.
 fn block_on(command: impl Future<Output = anyhow::Result<u8>>) -> anyhow::Result<u8> {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start")?;
+    let runtime = csnap_transport::runtime::new().context("cannot start")?;
     let result = runtime.block_on(command);
     runtime.shutdown_background();
     result

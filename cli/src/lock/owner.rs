@@ -10,9 +10,9 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use csnap_admin::random::draw;
 use csnap_proto::message::lock::Owner;
 use csnap_proto::{OwnerId, Secret};
+use csnap_transport::os::draw;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
@@ -95,11 +95,11 @@ fn parse(text: &str) -> Option<Owner> {
 
 /// Writes a new owner beside `path`, syncs it, and gives it its name. If somebody else was first, theirs stays.
 fn make(path: &Path) -> anyhow::Result<()> {
-    let text = Text { id: hex(draw()?), secret: hex(draw()?) };
+    let text = Text { id: hex(draw::<16>()), secret: hex(draw::<16>()) };
     let text = format!("{ABOUT}{}", toml::to_string(&text)?);
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let directory = directory.unwrap_or(Path::new("."));
-    let new = directory.join(format!(".csnap-owner-{}", hex(draw()?)));
+    let new = directory.join(format!(".csnap-owner-{}", hex(draw::<16>())));
     let named = write_synced(&new, &text).and_then(|()| std::fs::hard_link(&new, path));
     let _ = std::fs::remove_file(&new);
     match named {

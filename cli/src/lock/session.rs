@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use csnap_admin::lockds;
-use csnap_admin::random::draw;
 use csnap_lockd::client::shell::{LockSession, now};
 use csnap_lockd::client::{ClientConfig, ClientEvent, Duty, Identity, LockClient, Lockds, Tenure};
 use csnap_proto::limits::{MEMBER_INFO_BYTES_MAX, NAME_BYTES_MAX};
 use csnap_proto::message::lock::{LockEvent, LockOp, LockReply};
 use csnap_proto::{Caller, Name, Role, Secret, SessionId, Time};
 use csnap_transport::Unreached;
+use csnap_transport::os::draw;
 use tokio::sync::{mpsc, watch};
 
 /// A lockd that was killed is replaced, or started again, well within this.
@@ -55,7 +55,7 @@ impl Session {
     /// A new session there. `purpose` is what others see of it.
     pub(super) async fn open(place: &Place, purpose: &str, lease: Duration) -> anyhow::Result<Self> {
         let Place { lockds, space } = place;
-        let identity = Identity { session: SessionId(draw()?), secret: Secret(draw()?) };
+        let identity = Identity { session: SessionId(draw()), secret: Secret(draw()) };
         let lease_ms = u64::try_from(lease.as_millis()).context("a lease in milliseconds")?;
         // Whoever is no operator has a name, and a client has nothing to say of itself.
         let (node, description) = match lockds.caller() {
@@ -186,11 +186,5 @@ fn description(purpose: &str) -> Vec<u8> {
 }
 
 /// The caller's role does not permit a request.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
 pub(super) struct Denied(String);
-
-impl std::fmt::Display for Denied {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str(&self.0)
-    }
-}

@@ -9,7 +9,9 @@ use std::time::Duration;
 use anyhow::Context;
 use csnap::observation::Site;
 use futures_util::{StreamExt, stream};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use hyper::service::service_fn;
+use hyper::{Method, Response, Uri};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -18,13 +20,12 @@ use super::metrics;
 
 const CONNECTIONS_MAX: usize = 32;
 const REQUEST_BYTES_MAX: usize = 8 << 10;
-const HEADERS_MAX: usize = 64;
 const REQUEST_WITHIN: Duration = Duration::from_secs(3);
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
 /// Serves until the process ends. `dir` has the agent's socket.
 pub(crate) fn start(address: SocketAddr, site: Site, dir: PathBuf) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = csnap_transport::runtime::new()?;
     let listener = runtime.block_on(TcpListener::bind(address));
     let listener = listener.with_context(|| {
         format!(
@@ -50,35 +51,21 @@ async fn serve(listener: TcpListener, site: Site, dir: &Path) {
     accepted.for_each_concurrent(CONNECTIONS_MAX, serve_one).await;
 }
 
-async fn answer(mut stream: TcpStream, site: &Mutex<Site>, dir: &Path) -> anyhow::Result<()> {
-    let request = timeout(REQUEST_WITHIN, read_request(&mut stream)).await?;
-    let (status, body) =
-        match request.as_ref().map(|(method, path)| (method.as_str(), path.split('?').next())) {
-            Some(("GET" | "HEAD", Some("/metrics"))) => match metrics::text(&*site.lock().await, dir).await {
-                Ok(text) => ("200 OK", text),
-                Err(error) => ("500 Internal Server Error", csnap_admin::one_line(&error)),
+async fn answer(stream: TcpStream, site: &Mutex<Site>, dir: &Path) -> hyper::Result<()> {
+    let respond = async |method, uri: Uri| {
+        let (status, body) = match (method, uri.path()) {
+            (Method::GET | Method::HEAD, "/metrics") => match metrics::text(&*site.lock().await, dir).await {
+                Ok(text) => (200, text),
+                Err(error) => (500, csnap_admin::one_line(&error)),
             },
-            Some(_) => ("404 Not Found", "use GET /metrics\n".to_owned()),
-            None => ("400 Bad Request", String::new()),
+            _ => (404, "use GET /metrics\n".to_owned()),
         };
-    let head = format!(
-        "HTTP/1.1 {status}\r\nContent-Type: {}; charset=utf-8\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
-        prometheus::TEXT_FORMAT,
-        body.len()
-    );
-    let body = if request.is_some_and(|(method, _)| method == "HEAD") { "" } else { &body };
-    Ok(stream.write_all((head + body).as_bytes()).await?)
-}
-
-/// The method and the path.
-async fn read_request(stream: &mut TcpStream) -> Option<(String, String)> {
-    let (mut bytes, mut filled) = (vec![0; REQUEST_BYTES_MAX], 0);
-    loop {
-        filled += stream.read(&mut bytes[filled..]).await.ok().filter(|count| *count > 0)?;
-        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
-        let mut request = httparse::Request::new(&mut headers);
-        if request.parse(&bytes[..filled]).ok()?.is_complete() {
-            return Some((request.method?.to_owned(), request.path?.to_owned()));
-        }
-    }
+        let kind = format!("{}; charset=utf-8", prometheus::TEXT_FORMAT);
+        Response::builder().status(status).header("Content-Type", kind).body(body)
+    };
+    let service = service_fn(|request| Box::pin(respond(request.method().clone(), request.uri().clone())));
+    let mut http = hyper::server::conn::http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(REQUEST_WITHIN).max_buf_size(REQUEST_BYTES_MAX);
+    http.keep_alive(false).half_close(true).title_case_headers(true);
+    http.serve_connection(TokioIo::new(stream), service).await
 }

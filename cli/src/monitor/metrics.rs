@@ -6,7 +6,7 @@ use std::path::Path;
 use csnap::observation::{LocalNode, Observation, Site};
 use csnap::{Health, Node};
 use csnap_admin::PoolName;
-use csnap_admin::stores::{Survey, word_for};
+use csnap_admin::stores::Survey;
 use csnap_nbd_export::meter::Counts;
 use csnap_proto::Name;
 use csnap_store::message::Role;
@@ -146,7 +146,7 @@ impl Families {
                 self.gauge(
                     "store_state",
                     "Whether the replica is in this state.",
-                    &[node, ("state", word_for(role))],
+                    &[node, ("state", role.into())],
                     flag(member.role == role),
                 );
             }

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use csnap_admin::fail;
 use csnap_admin::store_orders::{ORDER_WITHIN, add, order};
-use csnap_admin::stores::{Line, Stores, Survey, word_for};
+use csnap_admin::stores::{Line, Stores, Survey};
 use csnap_admin::text::size;
 use csnap_proto::Name;
 use csnap_store::message::{MemberView, Order, Response, Role};
@@ -110,7 +110,7 @@ fn table(survey: &Survey) -> String {
             .map(|replica| size(replica.free_bytes));
         vec![
             member.node.to_string(),
-            word_for(member.role).to_owned(),
+            member.role.to_string(),
             member.address.to_string(),
             member.lag_entries.to_string(),
             free.unwrap_or_else(|| "-".to_owned()),

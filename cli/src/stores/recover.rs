@@ -5,11 +5,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use csnap::{Cluster, Consent, Loss};
-use csnap_admin::fail;
 use csnap_admin::hosts::Hosts;
 use csnap_admin::installed::Installed;
-use csnap_admin::lockds;
 use csnap_admin::stores::{Stores, Survey, files_under};
+use csnap_admin::{fail, lockds};
 use csnap_proto::Name;
 use csnap_store::disk::Remains;
 use csnap_store::message::{Role, View};

@@ -5,12 +5,12 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use csnap::{Cluster, VolumeOptions};
 use csnap_admin::agents;
+use csnap_host::machine::child::Supervised;
+use csnap_host::machine::tell::tell_once;
 use csnap_proto::message::local::ServerState;
 
 use super::layout::{Layout, NodeDir, first_volume};
 use crate::output;
-use csnap_host::machine::child::Supervised;
-use csnap_host::machine::tell::tell_once;
 
 /// Size of the first volume: enough to play with, nothing until it is written.
 const FIRST_VOLUME_BYTES: u64 = 1 << 30;

@@ -23,6 +23,8 @@ use anyhow::{Context, bail};
 use csnap_admin::hosts::Hosts;
 use csnap_admin::{pool, text};
 use csnap_agent::NodeConfig;
+use csnap_host::machine::child::Program;
+use csnap_host::machine::tell::tell_once;
 use csnap_lockd::client::Lockds;
 use csnap_lockd::shell::LockdConfig;
 use csnap_nbd_export::shell::listen::percent_encoded;
@@ -34,8 +36,6 @@ use serde::{Deserialize, Serialize};
 
 use super::files::{allow_search, create_dir, make_dir, node_name, write};
 use crate::args;
-use csnap_host::machine::child::Program;
-use csnap_host::machine::tell::tell_once;
 
 /// Agents start after this long even if no lockd answers.
 const LOCKDS_WITHIN: Duration = Duration::from_secs(3);

@@ -14,8 +14,7 @@ mod stores;
 use std::path::Path;
 
 use anyhow::Context;
-use csnap_admin::installed;
-use csnap_admin::{agents, pool};
+use csnap_admin::{agents, installed, pool};
 use csnap_host::machine::child::{EXPORTERS_WITHIN, Supervised, stop_all};
 use csnap_proto::message::local::ToAgent;
 use tokio::signal::unix::{SignalKind, signal};
@@ -26,8 +25,7 @@ use layout::Layout;
 /// Runs until ^C or SIGTERM.
 pub(crate) fn run(dir: &Path, up: args::Up) -> anyhow::Result<()> {
     // One thread: children ask for a signal at the death of the thread that started them.
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start")?;
+    let runtime = csnap_transport::runtime::new().context("cannot start")?;
     runtime.block_on(run_up(dir, up))
 }
 

@@ -1,8 +1,4 @@
-//! Deliberate breaks of safety rules, by name, so that the tests can show that they would notice. Without the feature
-//! `canary` the set is empty by construction and every question is a constant `false`.
-
-#[cfg(feature = "canary")]
-use std::collections::BTreeSet;
+//! The safety rules of the client that a test can break.
 
 /// A safety rule to break.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -47,55 +43,5 @@ pub enum Canary {
     SurveyOnce,
 }
 
-impl Canary {
-    /// Every one, with the name that a command line knows it by.
-    #[cfg(feature = "canary")]
-    pub const ALL: [(&'static str, Self); 19] = [
-        ("complete-read-at-message-2", Self::CompleteReadAtMessage2),
-        ("confirm-broken-mark", Self::ConfirmBrokenMark),
-        ("finish-elsewhere", Self::FinishElsewhere),
-        ("keep-freed-places", Self::KeepFreedPlaces),
-        ("keep-unique-over-growth", Self::KeepUniqueOverGrowth),
-        ("ignore-stall", Self::IgnoreStall),
-        ("survey-over-uncommitted", Self::SurveyOverUncommitted),
-        ("survey-once", Self::SurveyOnce),
-        ("upload-nothing", Self::UploadNothing),
-        ("advice-without-drain", Self::AdviceWithoutDrain),
-        ("advice-not-anew", Self::AdviceNotAnew),
-        ("drain-without-sync", Self::DrainWithoutSync),
-        ("keep-unique-over-advice", Self::KeepUniqueOverAdvice),
-        ("flush-shares-earlier-sync", Self::FlushSharesEarlierSync),
-        ("raise-without-rest", Self::RaiseWithoutRest),
-        ("say-before-sync", Self::SayBeforeSync),
-        ("say-during-reads", Self::SayDuringReads),
-        ("keep-places-over-rollback", Self::KeepPlacesOverRollback),
-        ("keep-places-over-recall", Self::KeepPlacesOverRecall),
-    ];
-}
-
-/// The breaks that are on.
-#[derive(Clone, Default, Debug)]
-pub struct Canaries {
-    #[cfg(feature = "canary")]
-    on: BTreeSet<Canary>,
-}
-
-impl Canaries {
-    /// A set of breaks.
-    #[cfg(feature = "canary")]
-    #[must_use]
-    pub fn of(canaries: &[Canary]) -> Self {
-        Self { on: canaries.iter().copied().collect() }
-    }
-
-    #[cfg(feature = "canary")]
-    pub(crate) fn has(&self, canary: Canary) -> bool {
-        self.on.contains(&canary)
-    }
-
-    #[cfg(not(feature = "canary"))]
-    #[expect(clippy::unused_self, reason = "same call with and without the feature")]
-    pub(crate) const fn has(&self, _: Canary) -> bool {
-        false
-    }
-}
+/// The one rule that is broken: none, outside tests.
+pub type Canaries = csnap_proto::canary::Broken<Canary>;

@@ -98,7 +98,7 @@ impl ClientCore {
             return self.answer(advice, out);
         }
         self.stop = match self.stop {
-            Stop::Open if self.config.canaries.has(Canary::DrainWithoutSync) => Stop::Draining { advice },
+            Stop::Open if self.config.canaries.breaks(Canary::DrainWithoutSync) => Stop::Draining { advice },
             Stop::Open => self.begin_presync(now, advice, out),
             Stop::PreSync(presync) => presync.advised_anew(advice),
             _ => Stop::Draining { advice },
@@ -106,16 +106,9 @@ impl ClientCore {
     }
 
     /// Never, but for the tests of the tests.
-    #[cfg(feature = "canary")]
     fn answers_at_once(&self, token: RequestToken) -> bool {
-        let known = self.config.canaries.has(Canary::AdviceNotAnew) && self.answered == Some(token);
-        known || self.config.canaries.has(Canary::AdviceWithoutDrain)
-    }
-
-    #[cfg(not(feature = "canary"))]
-    #[expect(clippy::unused_self, reason = "same call with and without the feature")]
-    fn answers_at_once(&self, _: RequestToken) -> bool {
-        false
+        let known = self.config.canaries.breaks(Canary::AdviceNotAnew) && self.answered == Some(token);
+        known || self.config.canaries.breaks(Canary::AdviceWithoutDrain)
     }
 
     pub(super) fn go_on_draining(&mut self, out: &mut Vec<Output>) {
@@ -130,7 +123,7 @@ impl ClientCore {
         if !self.nothing_in_flight() || self.end.is_some() {
             return;
         }
-        if self.config.canaries.has(Canary::DrainWithoutSync) {
+        if self.config.canaries.breaks(Canary::DrainWithoutSync) {
             return self.answer(advice, out);
         }
         let io = self.start_io(IoFor::Sync(SyncFor::FinalSync), IoOp::SYNC, out);
@@ -151,15 +144,12 @@ impl ClientCore {
         let Advice { token, id } = advice;
         self.stop = Stop::Stopped { answered: Some(token) };
         self.forget_unique();
-        #[cfg(feature = "canary")]
-        {
-            self.answered = Some(token);
-        }
+        self.answered = Some(token);
         self.send_as(id, ToServer::SnapshotAdviceOk { advice: token }, out);
     }
 
     pub(super) fn forget_unique(&mut self) {
-        if !self.config.canaries.has(Canary::KeepUniqueOverAdvice) {
+        if !self.config.canaries.breaks(Canary::KeepUniqueOverAdvice) {
             self.unique.clear();
             self.all_unique = false;
         }

@@ -20,7 +20,7 @@ impl ClientCore {
         }
         self.end_unheard(out);
         let mut under_way: Vec<(ReadId, Vec<ChunkRange>)> = self.reads.on_origin().collect();
-        if self.config.canaries.has(Canary::UploadNothing) {
+        if self.config.canaries.breaks(Canary::UploadNothing) {
             under_way.clear();
         }
         for (read, ranges) in under_way {

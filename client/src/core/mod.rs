@@ -117,7 +117,6 @@ pub struct ClientCore {
     /// Set from a stall until a server has confirmed the session: the requests that have arrived since.
     held_after_stall: Option<Vec<Request>>,
     /// Advice answered last.
-    #[cfg(feature = "canary")]
     answered: Option<RequestToken>,
     messages: BTreeMap<&'static str, u64>,
     last_io: IoId,
@@ -213,7 +212,6 @@ impl ClientCore {
             release: Releasing::No,
             put_off_until: None,
             held_after_stall: None,
-            #[cfg(feature = "canary")]
             answered: None,
             messages: BTreeMap::new(),
             last_io: IoId(0),

@@ -211,7 +211,7 @@ impl ClientCore {
 
     /// Nothing counts any more of what was known of places.
     pub(super) fn forget_places(&mut self) {
-        if !self.config.canaries.has(Canary::KeepFreedPlaces) {
+        if !self.config.canaries.breaks(Canary::KeepFreedPlaces) {
             self.reads.known.forget();
         }
     }
@@ -222,7 +222,7 @@ impl ClientCore {
         result: Result<(), IoFailure>,
         out: &mut Vec<Output>,
     ) {
-        let early = self.config.canaries.has(Canary::CompleteReadAtMessage2);
+        let early = self.config.canaries.breaks(Canary::CompleteReadAtMessage2);
         let batch = self.reads.batches.get_mut(&io.read).expect("a batch stays while its I/O is in flight");
         batch.ios_left -= 1;
         let batch_done = batch.ios_left == 0;
@@ -298,7 +298,7 @@ impl ClientCore {
         confirmed: bool,
         out: &mut Vec<Output>,
     ) {
-        let confirmed = confirmed || self.config.canaries.has(Canary::ConfirmBrokenMark);
+        let confirmed = confirmed || self.config.canaries.breaks(Canary::ConfirmBrokenMark);
         if self.reads.batches.get(&read).is_none_or(|batch| batch.phase != Phase::Finishing(id)) {
             return;
         }
@@ -345,7 +345,7 @@ impl ClientCore {
         let reads: Vec<ReadId> = self.reads.batches.keys().copied().collect();
         for read in reads.into_iter().rev() {
             let batch = self.reads.batches.get_mut(&read).expect("just listed");
-            if batch.ios_left > 0 && self.config.canaries.has(Canary::FinishElsewhere) {
+            if batch.ios_left > 0 && self.config.canaries.breaks(Canary::FinishElsewhere) {
                 continue;
             }
             if batch.ios_left > 0 {

@@ -320,7 +320,7 @@ impl ClientCore {
             return;
         };
         attached.geometry.size_bytes = size_bytes;
-        if !self.config.canaries.has(Canary::KeepUniqueOverGrowth) {
+        if !self.config.canaries.breaks(Canary::KeepUniqueOverGrowth) {
             self.unique.clear();
         }
         if let Some(layers) = &mut self.layers {

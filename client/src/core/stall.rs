@@ -23,7 +23,7 @@ impl ClientCore {
             && self.attached.is_some()
             && self.end.is_none()
             && !self.release.begun()
-            && !self.config.canaries.has(Canary::IgnoreStall)
+            && !self.config.canaries.breaks(Canary::IgnoreStall)
         {
             self.held_after_stall.get_or_insert_default();
             // An answer that waits in the old socket may have been sent before the session ended.

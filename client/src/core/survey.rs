@@ -31,7 +31,7 @@ impl ClientCore {
         let chunk = self.geometry().expect("checked on arrival").chunk;
         let mut range = chunk.covering(request.offset, request.len);
         if let Some(layers) = &self.layers
-            && !self.config.canaries.has(Canary::SurveyOverUncommitted)
+            && !self.config.canaries.breaks(Canary::SurveyOverUncommitted)
         {
             range = layers.before_uncommitted(range);
         }
@@ -75,7 +75,7 @@ impl ClientCore {
     ) {
         let found = self.survey(key).found.expect("the I/O follows the first answer");
         match result {
-            Ok(()) if self.config.canaries.has(Canary::SurveyOnce) => self.complete(key, Ok(()), out),
+            Ok(()) if self.config.canaries.breaks(Canary::SurveyOnce) => self.complete(key, Ok(()), out),
             Ok(()) => self.ask_unmapped(key, found.range, out),
             Err(failure) => self.complete(key, Err(failure.into()), out),
         }

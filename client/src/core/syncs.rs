@@ -33,7 +33,7 @@ impl ClientCore {
     pub(super) fn begin_flush(&mut self, key: RequestKey, out: &mut Vec<Output>) {
         self.requests.insert(key, Pending::Flush);
         self.logs.on_flush();
-        if self.syncs.io.is_some() && self.config.canaries.has(Canary::FlushSharesEarlierSync) {
+        if self.syncs.io.is_some() && self.config.canaries.breaks(Canary::FlushSharesEarlierSync) {
             return self.syncs.running.push(key);
         }
         self.syncs.waiting.push(key);

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use csnap_proto::blob::is_zero;
@@ -15,11 +15,12 @@ use csnap_proto::sums::{
 use csnap_proto::{Layer, VolumeId};
 use csnap_storage::checksums::Checksums;
 use csnap_storage::{Access, StorageError, VolumeStorage};
+use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
 
 use super::cache::{FileId, OpenFiles};
 use super::merge::{self, Span};
-use super::{BlockRun, Caches, DataFile, Verified, as_len, lock, padded};
+use super::{BlockRun, Caches, DataFile, Verified, as_len, padded};
 use crate::core::IoFailure;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -63,7 +64,7 @@ impl<S: VolumeStorage> ClosedFiles<S> {
     }
 
     pub(super) fn if_open(&self, id: FileId) -> Option<Arc<ClosedFile<S>>> {
-        lock(&self.open).get(id)
+        self.open.lock().get(id)
     }
 
     pub(super) async fn get(&self, id: FileId) -> Result<Arc<ClosedFile<S>>, IoFailure> {
@@ -81,21 +82,21 @@ impl<S: VolumeStorage> ClosedFiles<S> {
         let reader = self.reader.get().copied().unwrap_or_default();
         let file = Arc::new(ClosedFile::open(&self.storage, id, reader, self.verified).await?);
         for _ in 0..SWEPT_PER_OPEN {
-            let Some(other) = lock(&self.open).next_in_turn() else { break };
+            let Some(other) = self.open.lock().next_in_turn() else { break };
             if matches!(self.storage.stat(&other.path()).await, Err(StorageError::NotFound { .. })) {
-                lock(&self.open).remove(other);
+                self.open.lock().remove(other);
             }
         }
-        lock(&self.open).insert(id, file.clone());
+        self.open.lock().insert(id, file.clone());
         Ok(file)
     }
 
     pub(super) fn close(&self, layer: Layer) {
-        lock(&self.open).remove(FileId::Layer(layer));
+        self.open.lock().remove(FileId::Layer(layer));
     }
 
     pub(super) fn clear(&self) {
-        lock(&self.open).clear();
+        self.open.lock().clear();
     }
 }
 

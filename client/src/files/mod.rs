@@ -21,11 +21,12 @@ mod tests;
 mod verified;
 mod written;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use csnap_proto::Layer;
 use csnap_proto::message::volume::Geometry;
 use csnap_storage::{StorageError, VolumeStorage, Writer};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, SetOnce};
 
 use self::closed::{ClosedFiles, Reader};
@@ -113,7 +114,7 @@ impl<S: VolumeStorage> Files<S> {
     }
 
     fn state(&self) -> MutexGuard<'_, State<S>> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// From now on writes go to this layer, which the first of them creates.
@@ -243,11 +244,6 @@ impl From<StorageError> for IoFailure {
             error => Self::Media(error.to_string()),
         }
     }
-}
-
-/// The state behind every mutex here is whole between any two statements.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(crate) fn as_len(bytes: u64) -> usize {

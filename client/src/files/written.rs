@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Mutex;
 
 use csnap_storage::written::{REGION_BYTES, WRITTEN, decode};
 use csnap_storage::{Access, BLOCK_BYTES, NO_MORE_DATA, StorageError, VolumeStorage};
+use parking_lot::Mutex;
 
-use super::lock;
 use crate::core::IoFailure;
 
 /// Regions whose marks are read at once: 16 GiB.
@@ -37,14 +36,14 @@ impl<S: VolumeStorage> WrittenMap<S> {
             let written = map.extents(0..u64::MAX).await?;
             // An earlier writer may have died between its mark and its sync.
             storage.set_bytes_and_sync(&map.file, Vec::new(), WRITTEN).await?;
-            lock(&map.durable).extend(written.iter().filter(|bytes| !bytes.is_empty()).flat_map(regions_of));
+            map.durable.lock().extend(written.iter().filter(|bytes| !bytes.is_empty()).flat_map(regions_of));
         }
         Ok(Some(map))
     }
 
     /// Whether these bytes of the head may be written without a call of [`Self::mark`].
     pub(super) fn is_marked(&self, bytes: &Range<u64>) -> bool {
-        let durable = lock(&self.durable);
+        let durable = self.durable.lock();
         regions_of(bytes).all(|region| durable.contains(&region))
     }
 
@@ -52,10 +51,10 @@ impl<S: VolumeStorage> WrittenMap<S> {
     pub(super) async fn mark(&self, bytes: &Range<u64>) -> Result<(), IoFailure> {
         let _marking = self.marking.lock().await;
         let mut new: BTreeSet<u64> = regions_of(bytes).collect();
-        new.retain(|region| !lock(&self.durable).contains(region));
+        new.retain(|region| !self.durable.lock().contains(region));
         if !new.is_empty() {
             self.storage.set_bytes_and_sync(&self.file, new.iter().copied().collect(), WRITTEN).await?;
-            lock(&self.durable).extend(new);
+            self.durable.lock().extend(new);
         }
         Ok(())
     }

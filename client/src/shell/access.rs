@@ -1,11 +1,11 @@
 //! The client's side of authentication. Without `[tls]` the agent has done it; otherwise the agent says where the node's certificate is.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use csnap_proto::message::local::TlsFiles;
 use csnap_proto::{Name, Term};
 use csnap_transport::handshake::{self, Credentials};
+use parking_lot::Mutex;
 
 use csnap_transport::{Stream, Tls, TlsConfig, Unreached};
 use tokio::net::TcpStream;
@@ -20,7 +20,7 @@ const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 /// The certificate in these files. It is loaded once for all attachments of the process, and follows changes of the files by itself.
 pub(super) fn certificate(files: TlsFiles) -> Result<Credentials, LinkError> {
     static LOADED: Mutex<Option<(TlsFiles, Tls)>> = Mutex::new(None);
-    let mut loaded = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut loaded = LOADED.lock();
     if let Some((_, tls)) = loaded.as_ref().filter(|(known, _)| *known == files) {
         return Ok(Credentials::Tls(tls.clone()));
     }

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use csnap_proto::limits::CONNECTIONS_MAX;
 use csnap_proto::message::operate::RefusalKind;
-use csnap_proto::message::owner::Obstacle;
 use csnap_proto::message::volume::{Attach, Geometry, Head};
 use csnap_proto::{Descriptors, InstanceId, Secret, SessionId, Target, VolumeId, redo};
 use csnap_storage::posix::boot_id;
 use csnap_storage::{Storage, Writer};
+use csnap_transport::os::draw;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::Semaphore;
 
@@ -58,8 +58,7 @@ pub(super) async fn attach(
     loop {
         match attach_once(reactor, config.clone(), target.clone(), attach.clone()).await {
             Err(RequestError::Refused(refusal))
-                if refusal.kind == RefusalKind::Later
-                    || Obstacle::from_text_of(&refusal) == Some(Obstacle::Fencing) =>
+                if refusal.kind == RefusalKind::Later || refusal.is_for_fencing() =>
             {
                 tokio::time::sleep(RETRY_PAUSE).await
             }
@@ -108,23 +107,16 @@ async fn attach_once(
 
 fn core_config(config: &ClientConfig, attach: Attach) -> Result<CoreConfig, RequestError> {
     Ok(CoreConfig {
-        session: SessionId(draw()?),
-        secret: Secret(draw()?),
+        session: SessionId(draw()),
+        secret: Secret(draw()),
         instance: config.instance,
         node: config.node.clone(),
         pid: std::process::id(),
         attach,
         unique_cache_bytes: config.unique_cache_bytes,
         writeback_bytes: config.writeback_bytes,
-        canaries: config.canaries.clone(),
+        canaries: config.canaries,
     })
-}
-
-pub(super) fn draw() -> Result<[u8; 16], RequestError> {
-    let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes)
-        .map_err(|error| RequestError::Media(format!("cannot get random bytes: {error}")))?;
-    Ok(bytes)
 }
 
 /// Begins the redo file, and finds out whether writes of the last writer on this node were lost, and nobody was told.

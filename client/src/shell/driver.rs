@@ -9,12 +9,11 @@ use std::time::Duration;
 use bytes::BytesMut;
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{FrameDecoder, Term};
-use csnap_transport::{Stream, WriteHalf, frames};
+use csnap_transport::{Stream, WriteHalf, frames, os};
 use futures_util::FutureExt;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 
-use super::clock;
 use super::link::{Connected, ServerSource};
 use super::shared::{Shared, State};
 use crate::core::{ConnId, Input};
@@ -68,7 +67,7 @@ async fn deadline(shared: &Arc<Shared>) {
         state.deadline = state.next_wake();
         state.deadline
     };
-    tokio::time::sleep(at.map_or(IDLE, |at| at.since(clock::now()))).await;
+    tokio::time::sleep(at.map_or(IDLE, |at| at.since(os::now()))).await;
 }
 
 /// Gets a socket; `None` when something else happened first that may have changed the wish.

@@ -2,9 +2,10 @@
 //!
 //! Invariant: the core's [`StopFast`](crate::core::IoOp::StopFast) is done only when no fast write is running, and none begins after it.
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
 use csnap_proto::message::volume::Head;
+use parking_lot::MutexGuard;
 
 use super::shared::{Shared, State};
 use crate::core::{Input, IoFailure, IoId};

@@ -9,9 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use csnap_proto::frame;
 use csnap_proto::message::local::{FromAgent, ToAgent};
-use csnap_proto::{Frame, FrameDecoder, FrameError, Name, RequestId, Term};
+use csnap_proto::{Frame, FrameDecoder, FrameError, Name, RequestId, Term, frame};
 use csnap_transport::Stream;
 
 use futures_util::StreamExt;

@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use csnap_proto::redo::{MARK_EXTENSION, lost_name, marked_time};
 use csnap_proto::{Time, VolumeId};
 use csnap_storage::posix::boot_id;
+use csnap_transport::os;
 
+use super::ClientConfig;
 use super::redo::{create, remove_if_same};
-use super::{ClientConfig, clock};
 
 /// The kernel reports the start of a process no more exactly.
 const RESOLUTION_MICROS: u64 = 10_000;
@@ -42,7 +43,7 @@ impl Mark {
         if has_uncommitted && !is_acknowledging {
             return;
         }
-        let micros = if has_uncommitted { clock::now().0.next_multiple_of(RESOLUTION_MICROS) } else { 0 };
+        let micros = if has_uncommitted { os::now().0.next_multiple_of(RESOLUTION_MICROS) } else { 0 };
         if micros != self.micros && self.file.write_all_at(&micros.to_le_bytes(), 0).is_ok() {
             self.micros = micros;
         }

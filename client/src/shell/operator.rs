@@ -5,20 +5,17 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use bytes::BytesMut;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal, RefusalKind};
 use csnap_proto::message::owner::{Consent, Obstacle, OwnerRequest};
 use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{
     Epoch, Frame, FrameDecoder, FreeBatchId, InstanceId, Name, RequestId, Secret, Sequence, SessionId, Term,
-    frame,
 };
 use csnap_transport::frames;
-use tokio::io::AsyncWriteExt;
+use csnap_transport::os::draw;
 use tokio::sync::watch;
 
-use super::attach::draw;
 use super::config::ClientConfig;
 use super::link::{Connected, ServerSource};
 use crate::core::{Backoff, RequestError};
@@ -52,7 +49,6 @@ pub struct Operator {
     /// Newest term that serves, as far as this process was told.
     serves: watch::Receiver<Term>,
     user: Option<String>,
-    wants_obstacles: bool,
     consent: Option<Consent>,
 }
 
@@ -68,7 +64,6 @@ struct Line {
     term: Term,
     lease: Duration,
     is_introduced: bool,
-    gets_obstacles: bool,
     /// What the server was last told on this connection.
     consent: Option<Consent>,
     /// Of the last request.
@@ -82,8 +77,8 @@ impl Operator {
     /// The kernel gives no random numbers.
     pub fn new(source: ServerSource, node: Name, instance: InstanceId) -> Result<Self, OperatorError> {
         let identity = Identify {
-            session: SessionId(draw()?),
-            secret: Secret(draw()?),
+            session: SessionId(draw()),
+            secret: Secret(draw()),
             instance,
             node,
             pid: std::process::id(),
@@ -99,7 +94,6 @@ impl Operator {
             term: Term(0),
             serves: untold,
             user: None,
-            wants_obstacles: false,
             consent: None,
         })
     }
@@ -125,15 +119,9 @@ impl Operator {
         (self.identity.session, self.identity.secret, self.sequence)
     }
 
-    /// Names the user that the history shows for this session's changes. Every server of the cluster must know
-    /// [`Feature::Policies`](csnap_proto::Feature::Policies).
+    /// Names the user that the history shows for this session's changes.
     pub fn introduce(&mut self, user: String) {
         self.user = Some(user);
-    }
-
-    /// Asks for typed causes of refusals. Every server of the cluster must know [`Feature::Owners`](csnap_proto::Feature::Owners).
-    pub fn want_obstacles(&mut self) {
-        self.wants_obstacles = true;
     }
 
     /// States the consent for later snapshots and rollbacks. Every server of the cluster must know
@@ -142,10 +130,10 @@ impl Operator {
         self.consent = Some(consent);
     }
 
-    /// What caused `refusal`, the answer to the last request.
+    /// What caused the refusal of the last request.
     #[must_use]
-    pub fn obstacle(&self, refusal: &Refusal) -> Option<Obstacle> {
-        if self.wants_obstacles { self.line.as_ref()?.obstacle } else { Obstacle::from_text_of(refusal) }
+    pub fn obstacle(&self) -> Option<Obstacle> {
+        self.line.as_ref()?.obstacle
     }
 
     /// For a session that attaches something, and asks nothing.
@@ -248,7 +236,7 @@ impl Operator {
         let term = line.term;
         let answer = tokio::select! {
             biased;
-            answer = line.introduce_and_exchange(self.user.as_deref(), self.wants_obstacles, self.consent, message) => answer,
+            answer = line.introduce_and_exchange(self.user.as_deref(), self.consent, message) => answer,
             error = superseded(&mut self.serves, term) => Err(error),
         };
         match answer {
@@ -279,7 +267,6 @@ impl Operator {
             last_id: RequestId(0),
             lease: IDENTIFY_PATIENCE,
             is_introduced: false,
-            gets_obstacles: false,
             consent: None,
             obstacle: None,
         };
@@ -317,7 +304,7 @@ pub(super) async fn superseded(serves: &mut watch::Receiver<Term>, term: Term) -
 impl Line {
     async fn identify(&mut self, message: &ToServer, newest: Term) -> io::Result<FromServer> {
         let id = self.send(message).await?;
-        let frame = self.receive(id).await?;
+        let frame = frames::answer(&mut self.connected.stream, &mut self.decoder, id).await?;
         if frame.term < newest {
             return Err(io::Error::other("a server of an older term"));
         }
@@ -328,15 +315,14 @@ impl Line {
     async fn introduce_and_exchange(
         &mut self,
         user: Option<&str>,
-        wants_obstacles: bool,
         consent: Option<Consent>,
         message: &ToServer,
     ) -> io::Result<FromServer> {
+        let is_first = !std::mem::replace(&mut self.is_introduced, true);
         let introduction = user
-            .filter(|_| !std::mem::replace(&mut self.is_introduced, true))
+            .filter(|_| is_first)
             .map(|user| OperatorRequest::Policy(PolicyRequest::Introduce { user: user.to_owned() }));
-        let obstacles = (wants_obstacles && !std::mem::replace(&mut self.gets_obstacles, true))
-            .then_some(OperatorRequest::Owner(OwnerRequest::WantObstacles));
+        let obstacles = is_first.then_some(OperatorRequest::Owner(OwnerRequest::WantObstacles));
         let consent = consent
             .filter(|consent| self.consent.replace(*consent) != Some(*consent))
             .map(|consent| OperatorRequest::Owner(OwnerRequest::Consent(consent)));
@@ -355,7 +341,12 @@ impl Line {
         let mut renew: Option<RequestId> = None;
         loop {
             let patience = if renew.is_some() { self.lease / 2 } else { self.lease / 5 };
-            match tokio::time::timeout(patience, self.next()).await {
+            match tokio::time::timeout(
+                patience,
+                frames::expect(&mut self.connected.stream, &mut self.decoder),
+            )
+            .await
+            {
                 Ok(frame) => {
                     let frame = frame?;
                     if frame.term != self.term {
@@ -377,24 +368,8 @@ impl Line {
 
     async fn send(&mut self, message: &ToServer) -> io::Result<RequestId> {
         self.last_id = self.last_id.next();
-        let mut bytes = BytesMut::new();
-        frame::encode(&Frame { id: self.last_id, term: Term(0), message: message.clone() }, &mut bytes);
-        self.connected.stream.write_all(&bytes).await?;
-        self.connected.stream.flush().await?;
+        let frame = Frame { id: self.last_id, term: Term(0), message: message.clone() };
+        frames::send(&mut self.connected.stream, &frame).await?;
         Ok(self.last_id)
-    }
-
-    async fn receive(&mut self, id: RequestId) -> io::Result<Frame<FromServer>> {
-        loop {
-            let frame = self.next().await?;
-            if frame.id == id {
-                return Ok(frame);
-            }
-        }
-    }
-
-    /// The next frame. Loses nothing when it is dropped half-way: what arrived stays in the decoder.
-    async fn next(&mut self) -> io::Result<Frame<FromServer>> {
-        frames::expect(&mut self.connected.stream, &mut self.decoder).await
     }
 }

@@ -4,10 +4,10 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use csnap_proto::redo::{CHECKSUM_EXTENSION, Checksum, HEADER_BYTES, bits, runs};
 use csnap_proto::{ChunkRange, Epoch};
+use parking_lot::Mutex;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -29,14 +29,10 @@ struct Notes {
 }
 
 impl Redo {
-    fn notes(&self) -> MutexGuard<'_, Option<Notes>> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Begins an empty one; before, nothing is kept.
     pub(super) fn open(&self, path: PathBuf) -> io::Result<()> {
         let (checksum_file, file) = (create(&path.with_extension(CHECKSUM_EXTENSION))?, create(&path)?);
-        *self.notes() = Some(Notes {
+        *self.notes.lock() = Some(Notes {
             path,
             file,
             epoch: Epoch::BEFORE_ALL,
@@ -49,28 +45,28 @@ impl Redo {
 
     /// Looks whether the agent has left this file: see [`csnap_proto::redo::lost_name`].
     pub(super) fn find_loss(&self, path: PathBuf) {
-        *self.loss.lock().unwrap_or_else(PoisonError::into_inner) = path.exists().then_some(path);
+        *self.loss.lock() = path.exists().then_some(path);
     }
 
     pub(super) fn has_loss(&self) -> bool {
-        self.loss.lock().unwrap_or_else(PoisonError::into_inner).as_ref().is_some_and(|path| path.exists())
+        self.loss.lock().as_ref().is_some_and(|path| path.exists())
     }
 
     /// The next writer need not be told of that. If the file stays, it is told once too often.
     pub(super) fn forget_loss(&self) {
-        if let Some(path) = self.loss.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(path) = self.loss.lock().take() {
             let _ = std::fs::remove_file(path);
         }
     }
 
     /// These chunks lie in the layer of that epoch, as a whole. None of an earlier one is still to be told.
     pub(super) fn note(&self, epoch: Epoch, raised: ChunkRange) -> io::Result<()> {
-        self.notes().as_mut().map_or(Ok(()), |notes| notes.add(epoch, raised))
+        self.notes.lock().as_mut().map_or(Ok(()), |notes| notes.add(epoch, raised))
     }
 
     /// Nobody needs the file, for the server has ended the session; or nobody may have it.
     pub(super) fn remove(&self) {
-        if let Some(notes) = self.notes().take()
+        if let Some(notes) = self.notes.lock().take()
             && let Err(error) = remove_if_same(&notes.path, &notes.file)
                 .and(remove_if_same(&notes.path.with_extension(CHECKSUM_EXTENSION), &notes.checksum_file))
         {

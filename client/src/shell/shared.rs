@@ -5,20 +5,21 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Bytes, BytesMut};
 use csnap_proto::message::volume::{Base, Geometry};
 use csnap_proto::{ChunkRange, Layer, Target, Term, Time, frame};
 use csnap_storage::pool::PoolStorage;
+use csnap_transport::os;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
 use super::answer::Answer;
 use super::base::BaseReader;
-use super::clock;
 use super::config::{ClientConfig, Reactor, Sharing};
 use super::fast::FastPath;
 use super::mark::Mark;
@@ -122,7 +123,7 @@ impl Shared {
             released: false,
             last_conn: ConnId(0),
             deadline: None,
-            last_step: (config.shared && csnap_storage::pool::is_directory(&config.pool)).then(clock::now),
+            last_step: (config.shared && csnap_storage::pool::is_directory(&config.pool)).then(os::now),
         };
         Self {
             is_multi: config.sharing == Sharing::Multi && target.snapshot.is_none(),
@@ -142,7 +143,7 @@ impl Shared {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Takes an event in.
@@ -399,7 +400,7 @@ impl State {
 
     /// Steps the core. [`Shared::proceed`] must follow.
     pub(super) fn step(&mut self, input: Input) {
-        let now = clock::now();
+        let now = os::now();
         if let Some(last_step) = &mut self.last_step
             && now.since(std::mem::replace(last_step, now)) >= self.core.stall_timeout()
         {

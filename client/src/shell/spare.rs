@@ -3,8 +3,6 @@
 //! Work there needs no session and no lock, for it does no harm however late it lands: a head only gets longer; a clone's gets what its
 //! parent's snapshot holds, which never changes; and only places are punched that nobody will read again.
 
-use std::fmt;
-
 use bytes::Bytes;
 use csnap_proto::message::operate::VolumeInfo;
 use csnap_storage::pool::PoolStorage;
@@ -15,15 +13,11 @@ use crate::core::RequestError;
 use crate::files::DataFile;
 
 /// A head, open beside whoever writes its volume. See the module.
+#[derive(derive_more::Debug)]
+#[debug("SpareHead")]
 pub struct SpareHead {
     file: DataFile<PoolStorage>,
     is_adopted: bool,
-}
-
-impl fmt::Debug for SpareHead {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("SpareHead").finish_non_exhaustive()
-    }
 }
 
 impl SpareHead {

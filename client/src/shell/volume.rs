@@ -1,7 +1,6 @@
 //! A volume or a snapshot, attached.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,35 +22,15 @@ use crate::files::{BlockRun, DataFile};
 /// A trim takes this many runs of data and holes at a time.
 const DISCARD_RUNS_MAX: usize = 512;
 
-/// Outcome of an operation that must not wait.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[must_use]
-pub enum Attempt {
-    /// Done, all of it.
-    Done,
-    /// It would wait: ask again through the asynchronous operation. Nothing is known of what was done so far.
-    WouldBlock,
-}
-
-impl From<bool> for Attempt {
-    fn from(done: bool) -> Self {
-        if done { Self::Done } else { Self::WouldBlock }
-    }
-}
-
 /// An attached volume or snapshot (read-only).
 ///
 /// Requests wait for a server as long as it takes; they fail only with what [`RequestError`] names. A future that is
 /// dropped gives the request up: what it did stays, I/O under way goes on, and none begins.
+#[derive(derive_more::Debug)]
+#[debug("Volume({geometry:?})")]
 pub struct Volume {
     shared: Arc<Shared>,
     geometry: Geometry,
-}
-
-impl fmt::Debug for Volume {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Volume").field("geometry", &self.geometry).finish_non_exhaustive()
-    }
 }
 
 impl Volume {
@@ -91,15 +70,7 @@ impl Volume {
     ///
     /// # Errors
     /// As [`Self::open`]. Refused as busy while the operator is at work, otherwise if this node was fenced.
-    pub async fn take_back(config: ClientConfig, lent: &Geometry) -> Result<Arc<Self>, RequestError> {
-        Self::take_back_on(&Reactor::current(Backend::Auto)?, config, lent).await
-    }
-
-    /// As [`Self::take_back`], on a reactor that other volumes may share.
-    ///
-    /// # Errors
-    /// As [`Self::take_back`].
-    pub async fn take_back_on(
+    pub async fn take_back(
         reactor: &Reactor,
         config: ClientConfig,
         lent: &Geometry,
@@ -108,7 +79,6 @@ impl Volume {
     }
 
     /// As [`Self::open_on`], for what `how` says; people know it as `target`.
-    #[doc(hidden)]
     pub async fn open_as(
         reactor: &Reactor,
         config: ClientConfig,
@@ -193,28 +163,28 @@ impl Volume {
             .await;
     }
 
-    /// Fills `out` from `offset` if that needs no waiting; void after anything but [`Attempt::Done`].
+    /// Fills `out` from `offset` if that needs no waiting. Otherwise it returns `false`, and `out` is undefined.
     ///
     /// # Errors
     /// As [`Self::read`].
-    pub fn try_read(&self, offset: u64, out: &mut [u8]) -> Result<Attempt, RequestError> {
+    pub fn try_read(&self, offset: u64, out: &mut [u8]) -> Result<bool, RequestError> {
         self.check(offset, out.len() as u64)?;
-        Ok((!self.shared.is_direct && self.shared.read_fast(offset, out)).into())
+        Ok(!self.shared.is_direct && self.shared.read_fast(offset, out))
     }
 
-    /// Writes `data` at `offset` if that needs no message and no waiting. Done means visible, not durable.
+    /// Writes `data` at `offset` if that needs no message and no waiting. `true` means visible, not durable.
     ///
     /// # Errors
     /// As [`Self::write`].
-    pub fn try_write(&self, offset: u64, data: &[u8]) -> Result<Attempt, RequestError> {
+    pub fn try_write(&self, offset: u64, data: &[u8]) -> Result<bool, RequestError> {
         self.check(offset, data.len() as u64)?;
         if self.shared.is_direct
             || self.is_read_only()
             || (self.is_multi() && !is_whole_blocks(offset, data.len() as u64))
         {
-            return Ok(Attempt::WouldBlock);
+            return Ok(false);
         }
-        Ok(self.shared.write_fast(offset, data)?.into())
+        Ok(self.shared.write_fast(offset, data)?)
     }
 
     /// Exactly `len` bytes at `offset`.

@@ -1,7 +1,6 @@
 //! The `[fence.NODE]` tables of `agent.toml`.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -17,7 +16,7 @@ pub struct FenceConfig {
 }
 
 /// A value for a fence agent.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[serde(untagged, expecting = "a fence agent's parameter must be a string, an integer, true or false")]
 pub enum Parameter {
     /// Passed as it is.
@@ -25,17 +24,8 @@ pub enum Parameter {
     /// Passed in decimal.
     Number(i64),
     /// Passed as 1 or 0.
+    #[display("{}", u8::from(*_0))]
     Switch(bool),
-}
-
-impl fmt::Display for Parameter {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Text(text) => text.fmt(formatter),
-            Self::Number(number) => number.fmt(formatter),
-            Self::Switch(is_on) => u8::from(*is_on).fmt(formatter),
-        }
-    }
 }
 
 impl FenceConfig {

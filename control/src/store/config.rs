@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 
 use csnap_proto::{Name, quantity};
 use csnap_storage::replicated::protocol::REPLICAS_MAX;
-use csnap_transport::config_file;
-use csnap_transport::{TlsConfig, check_listen};
+use csnap_transport::{TlsConfig, check_listen, config_file};
 use serde::{Deserialize, Serialize};
 
 const JOURNAL_BYTES: std::ops::RangeInclusive<u64> = 64 << 20..=64 << 30;

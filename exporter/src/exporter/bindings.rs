@@ -4,24 +4,25 @@ mod files;
 mod permit;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use csnap_client::{ClientConfig, Reactor, RequestError, Sharing, Volume};
+use csnap_nbd_export::export::OpenError;
+use csnap_nbd_export::shell::client::{Connections, Ticket, is_running};
 use csnap_proto::Target;
 use csnap_proto::binding::{Parting, Standing};
 use csnap_proto::message::label::ObjectId;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::owner::{Access, OwnerRequest};
+use csnap_transport::os;
 use csnap_transport::socket_table::is_unix_socket_open;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tracing::warn;
 
 pub(super) use self::files::Files;
 pub(super) use self::permit::{Announcer, Permit};
 use crate::guests::{ConnectionId, Effect, GuestTable, Key, Record};
-use csnap_nbd_export::export::OpenError;
-use csnap_nbd_export::shell::age;
-use csnap_nbd_export::shell::client::{Connections, Ticket, is_running};
 
 #[derive(Debug)]
 pub(super) struct Bindings {
@@ -47,7 +48,7 @@ impl Bindings {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn files(&self) -> &Files {
@@ -57,7 +58,7 @@ impl Bindings {
     /// To be called when no other exporter changes the files any more.
     pub(super) fn load(&self, files: Files) {
         let records = self.files.get_or_init(|| files).load();
-        self.step(|table| table.load(records, age::now()));
+        self.step(|table| table.load(records, os::now()));
     }
 
     /// Asks or changes the table, and carries out the effects before anyone else can see the change.
@@ -139,7 +140,7 @@ impl Bindings {
                 .disconnected()
                 .filter_map(|consumer| Some((consumer.clone(), is_running(consumer)?)))
                 .collect();
-            table.sweep(age::now(), &seen);
+            table.sweep(os::now(), &seen);
         });
     }
 

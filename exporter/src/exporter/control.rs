@@ -59,14 +59,12 @@ pub(super) async fn next_successor(
                 )
             }
             Ok(Ok(Request::Disown(name, volume))) => {
-                let guests = volumes
-                    .bindings
-                    .step(|table| table.disown(&name, volume, csnap_nbd_export::shell::age::now()));
+                let guests =
+                    volumes.bindings.step(|table| table.disown(&name, volume, csnap_transport::os::now()));
                 drop(timeout(PEER_TIME_MAX, line.send(&guests)).await)
             }
             Ok(Ok(Request::RefusedGuests)) => {
-                let troubles =
-                    volumes.bindings.step(|table| table.troubles(csnap_nbd_export::shell::age::now()));
+                let troubles = volumes.bindings.step(|table| table.troubles(csnap_transport::os::now()));
                 drop(timeout(PEER_TIME_MAX, line.send(&troubles)).await)
             }
             Ok(Err(_)) | Err(_) => {}

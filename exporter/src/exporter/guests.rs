@@ -13,10 +13,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use csnap_client::OperatorError;
+use csnap_nbd_export::export::{Bitmap, Bitmaps, ExportInfo, Exports, Listed, OpenError};
+use csnap_nbd_export::shell::client::{Client, Ticket};
 use csnap_proto::binding::Void;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::owner::{Consumer, Obstacle, OwnerReply, OwnerRequest};
 use csnap_proto::{GuestId, Target, Time};
+use csnap_transport::os;
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
@@ -28,9 +31,6 @@ use super::name::ExportName;
 use super::volume::VolumeExport;
 use super::volumes::Volumes;
 use crate::guests::{Disk, FrontEnd, Key, Mode, Record, Role};
-use csnap_nbd_export::export::{Bitmap, Bitmaps, ExportInfo, Exports, Listed, OpenError};
-use csnap_nbd_export::shell::age;
-use csnap_nbd_export::shell::client::{Client, Ticket};
 
 /// A new guest waits this long for a busy disk, whose last guest may have just exited.
 const NEW_GUEST_WAITS: Duration = Duration::from_secs(2);
@@ -112,12 +112,11 @@ impl Guests {
 
     async fn ask(&self, request: OwnerRequest) -> Result<OperatorReply, Failure> {
         let mut operator = self.volumes.operator.lock().await;
-        operator.want_obstacles();
         let answer = operator.request(OperatorRequest::Owner(request)).await;
         answer.map_err(|error| match &error {
             OperatorError::Refused(refusal) => Failure {
                 is_gone: refusal.kind == RefusalKind::Gone,
-                obstacle: operator.obstacle(refusal),
+                obstacle: operator.obstacle(),
                 error: not_done(error),
             },
             OperatorError::Local(_) => not_done(error).into(),
@@ -139,7 +138,7 @@ impl Guests {
         self.bindings().check_undamaged(key)?;
         let peer = &Client::current().peer;
         let connection =
-            self.bindings().step(|table| table.add_guest(key, peer, disk, (id, (pool, group)), age::now()));
+            self.bindings().step(|table| table.add_guest(key, peer, disk, (id, (pool, group)), os::now()));
         Ok(self.bindings().ticket(connection))
     }
 

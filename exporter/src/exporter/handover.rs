@@ -24,6 +24,10 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use csnap_client::RequestError;
+use csnap_nbd_export::export::Exports;
+use csnap_nbd_export::shell::Listener;
+use csnap_nbd_export::shell::attend::{Agreed, Buffered, Parked};
+use csnap_nbd_export::shell::door::Door;
 use csnap_vhost::Message;
 use futures_util::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};
@@ -41,10 +45,6 @@ use super::vhost::Devices;
 use super::visitor::Visitor;
 use super::volume::VolumeExport;
 use super::volumes::Volumes;
-use csnap_nbd_export::export::Exports;
-use csnap_nbd_export::shell::Listener;
-use csnap_nbd_export::shell::attend::{Agreed, Buffered, Parked};
-use csnap_nbd_export::shell::door::Door;
 
 /// For writing out what guests have not flushed, while they go on.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(20);

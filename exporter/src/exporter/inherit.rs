@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use csnap_client::{Loan, SessionTicket};
+use csnap_nbd_export::export::OpenError;
 use csnap_proto::{Name, Target};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -19,7 +20,6 @@ use super::scratch::{HandedView, View};
 use super::stats::ExportId;
 use super::volume::VolumeExport;
 use super::volumes::Volumes;
-use csnap_nbd_export::export::OpenError;
 
 /// An attachment, as the successor is told of it.
 #[derive(Clone, Debug, Serialize, Deserialize)]

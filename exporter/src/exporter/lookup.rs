@@ -1,8 +1,9 @@
 //! What an export name means. Names are the server's, so it is asked at every opening.
 
 use csnap_client::{Moment, OperatorError, RequestError};
+use csnap_nbd_export::export::{ExportInfo, OpenError};
 use csnap_proto::limits::MULTI_BLOCK_BYTES;
-use csnap_proto::message::label::{self, ObjectId, SECTOR_BYTES_DEFAULT};
+use csnap_proto::message::label::{self, SECTOR_BYTES_DEFAULT};
 use csnap_proto::message::operate::{
     OperatorReply, OperatorRequest, Refusal, RefusalKind, SnapshotInfo, VolumeInfo,
 };
@@ -14,7 +15,6 @@ use tokio::task::spawn_blocking;
 use super::name::{ExportName, SCRATCH};
 use super::volumes::Volumes;
 pub(super) use crate::guests::Mode;
-use csnap_nbd_export::export::{ExportInfo, OpenError};
 
 /// What zeroing part of a chunk may copy and still count as quick, bytes.
 const CARRIED_BYTES_MAX: u64 = 64 << 10;
@@ -23,7 +23,19 @@ const CARRIED_BYTES_MAX: u64 = 64 << 10;
 const DEFAULT_NAME: &str = "demo";
 
 /// What a name means at one moment. Never used again for anything else.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    serde::Serialize,
+    serde::Deserialize,
+    derive_more::From,
+    derive_more::Into,
+)]
 pub(super) struct Identity {
     pub(super) volume: VolumeId,
     /// Absent for the head.
@@ -33,18 +45,6 @@ pub(super) struct Identity {
 impl From<&Geometry> for Identity {
     fn from(geometry: &Geometry) -> Self {
         Self { volume: geometry.volume, snapshot: geometry.snapshot }
-    }
-}
-
-impl From<ObjectId> for Identity {
-    fn from((volume, snapshot): ObjectId) -> Self {
-        Self { volume, snapshot }
-    }
-}
-
-impl From<Identity> for ObjectId {
-    fn from(identity: Identity) -> Self {
-        (identity.volume, identity.snapshot)
     }
 }
 

@@ -34,10 +34,8 @@ mod visitor;
 pub mod volume;
 pub mod volumes;
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::future::Future;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
@@ -45,11 +43,14 @@ use std::time::Duration;
 
 use anyhow::Context;
 use csnap_client::{ClientConfig, Operator, ServerSource};
-use csnap_proto::access::Grant;
+use csnap_control::node::{NodeConfig, SnapshotReads};
+use csnap_nbd_export::shell::serve::Server;
+use csnap_nbd_export::shell::{Guard, Listener, Stop};
+use csnap_proto::InstanceId;
 use csnap_proto::features::{Features, UPGRADE_STEP};
-use csnap_proto::{InstanceId, Name};
 use csnap_storage::posix::Backend;
-use csnap_transport::{Tls, TlsConfig};
+use csnap_transport::Tls;
+use csnap_transport::os::draw;
 use futures_util::future::LocalBoxFuture;
 use tokio::net::UnixListener;
 use tracing::{info, warn};
@@ -61,8 +62,6 @@ pub use self::vhost::serial_number;
 use self::vhost::{DeviceSockets, Devices};
 use self::visitor::Visitor;
 use self::volumes::Volumes;
-use csnap_nbd_export::shell::serve::Server;
-use csnap_nbd_export::shell::{Guard, Listener, Stop};
 pub use csnap_nbd_export::stall::Stall;
 
 /// Threads of the main runtime, which has the handshakes, and the snapshots of a single-host pool.
@@ -71,37 +70,11 @@ const WORKERS: usize = 3;
 /// A successor that has no server by then gives up, before it has disturbed any guest.
 const SERVER_WITHIN: Duration = Duration::from_secs(10);
 
-/// What an exporter is started with.
-#[derive(Clone, Debug)]
-pub struct ExportConfig {
-    /// Its node, for people.
-    pub node: Name,
-    /// The pool's directory on this node.
-    pub pool: PathBuf,
-    /// Other hosts use the pool too: I/O goes past the page cache.
-    pub pool_shared: bool,
-    /// The agent's unix socket.
-    pub agent_sock: PathBuf,
-    /// Unix socket to listen on.
-    pub nbd_unix: PathBuf,
-    /// TCP address to listen on, if any; port 0 takes a free one.
-    pub nbd_tcp: Option<SocketAddr>,
-    /// With what TCP has TLS.
-    pub nbd_tls: Option<TlsConfig>,
-    /// Who may attach what over TLS, by the name in the certificate.
-    pub nbd_access: BTreeMap<Name, Vec<Grant>>,
-    /// Bound of the cache of known-unique chunks, bytes a volume.
-    pub unique_cache_bytes: usize,
-    /// See [`ClientConfig::writeback_bytes`].
-    pub writeback_bytes: u64,
-    /// See [`ClientConfig::locks_reads`].
-    pub locks_reads: bool,
-}
-
-/// Which users of this host may connect.
+/// What an exporter needs to know of its host, besides the node's configuration.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct LocalAccess {
+    /// Other hosts use the pool too, so I/O goes past the page cache.
+    pub is_pool_shared: bool,
     /// The group that the unix socket is given.
     pub unix_group: Option<u32>,
     /// If set, only these users, root and our own user may use loopback TCP without TLS.
@@ -123,7 +96,7 @@ pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 }
 
 async fn start(
-    config: ExportConfig,
+    config: NodeConfig,
     local: LocalAccess,
     backend: Backend,
     shutdown: impl Future<Output = Stop>,
@@ -154,7 +127,7 @@ async fn start(
     let control = control
         .inspect_err(|error| warn!("no control socket, so no metrics and no restart-exporter: {error}"))
         .ok();
-    let volumes = Arc::new(volumes(&config, backend)?);
+    let volumes = Arc::new(volumes(&config, local.is_pool_shared, backend)?);
     let probed = Arc::clone(&volumes);
     tokio::spawn(async move { probed.punches().await });
     let mut running =
@@ -170,7 +143,7 @@ async fn start(
 /// The future is boxed so that it is compiled here, with this crate's optimisation, and not in the crate that awaits it.
 #[must_use]
 pub fn run(
-    config: ExportConfig,
+    config: NodeConfig,
     local: LocalAccess,
     backend: Backend,
     takes_over: bool,
@@ -185,13 +158,13 @@ pub fn run(
 
 /// Takes the sockets, connections and volumes of the node's running exporter.
 async fn take_over(
-    config: ExportConfig,
+    config: NodeConfig,
     local: LocalAccess,
     backend: Backend,
     shutdown: impl Future<Output = Stop>,
 ) -> anyhow::Result<()> {
     let tls = config.nbd_tls.as_ref().map(Tls::load).transpose().map_err(anyhow::Error::msg)?;
-    let volumes = Arc::new(volumes(&config, backend)?);
+    let volumes = Arc::new(volumes(&config, local.is_pool_shared, backend)?);
     agent::register(&config.agent_sock, volumes.client.instance).await.context("cannot reach the agent")?;
     let warm_up = async { tokio::join!(volumes.volumes(), volumes.punches()).0 };
     tokio::time::timeout(SERVER_WITHIN, warm_up)
@@ -223,7 +196,7 @@ struct Running {
 
 impl Running {
     fn new(
-        config: &ExportConfig,
+        config: &NodeConfig,
         local: LocalAccess,
         tls: Option<Tls>,
         volumes: Arc<Volumes>,
@@ -306,7 +279,7 @@ fn lock(path: &Path) -> anyhow::Result<File> {
 }
 
 /// Where the configuration says, but for what was `lent`: that stands in its place.
-fn listen(config: &ExportConfig, lent: Vec<Listener>, has_tcp: bool) -> anyhow::Result<Vec<Listener>> {
+fn listen(config: &NodeConfig, lent: Vec<Listener>, has_tcp: bool) -> anyhow::Result<Vec<Listener>> {
     let is_tcp = |listener: &Listener| matches!(listener, Listener::Tcp(_));
     let (is_tcp_lent, is_unix_lent) = (lent.iter().any(is_tcp), !lent.iter().all(is_tcp));
     let mut listeners = lent;
@@ -325,20 +298,14 @@ fn listen(config: &ExportConfig, lent: Vec<Listener>, has_tcp: bool) -> anyhow::
     Ok(listeners)
 }
 
-fn volumes(config: &ExportConfig, backend: Backend) -> anyhow::Result<Volumes> {
-    let instance = draw_instance()?;
+fn volumes(config: &NodeConfig, is_pool_shared: bool, backend: Backend) -> anyhow::Result<Volumes> {
+    let instance = InstanceId(draw());
     let source = ServerSource::Agents(vec![config.agent_sock.clone()]);
     let operator = Operator::new(source.clone(), config.node.clone(), instance)?;
     let mut client = ClientConfig::new(source, config.pool.clone(), config.node.clone(), instance);
-    client.shared = config.pool_shared;
-    client.unique_cache_bytes = config.unique_cache_bytes;
+    client.shared = is_pool_shared;
+    client.unique_cache_bytes = config.unique_cache_bytes.try_into()?;
     client.writeback_bytes = config.writeback_bytes;
-    client.locks_reads = config.locks_reads;
-    Ok(Volumes::with_backend(client, operator, backend))
-}
-
-fn draw_instance() -> anyhow::Result<InstanceId> {
-    let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|error| anyhow::anyhow!("cannot get random bytes: {error}"))?;
-    Ok(InstanceId(bytes))
+    client.locks_reads = config.snapshot_reads == SnapshotReads::ThreeMessage;
+    Ok(Volumes::new(client, operator, backend))
 }

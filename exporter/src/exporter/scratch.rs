@@ -4,11 +4,12 @@
 //! that are there at the same time share a view; the next one begins with the snapshot again.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use csnap_client::{ClientConfig, Operator, OperatorError, SessionTicket};
 use csnap_proto::message::operate::{OperatorRequest, Source};
 use csnap_proto::{ChunkSize, Name, Target};
+use parking_lot::Mutex;
 use tokio::sync::{OnceCell, oneshot};
 
 use super::lookup::Identity;
@@ -40,7 +41,7 @@ pub(super) struct Views(Mutex<BTreeMap<Identity, Weak<View>>>);
 impl Views {
     /// The view of a snapshot, perhaps not made yet.
     pub(super) fn of(&self, snapshot: Identity) -> Arc<View> {
-        let mut views = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut views = self.0.lock();
         views.retain(|_, view| view.strong_count() > 0);
         let known = views.get(&snapshot).and_then(Weak::upgrade);
         known.unwrap_or_else(|| {
@@ -62,7 +63,7 @@ impl Views {
         let scratch =
             Scratch { clone: handed.clone.clone(), session: handed.session, held: Mutex::new(Some(held)) };
         let view = Arc::new(View(handed.snapshot, OnceCell::from(scratch)));
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(handed.snapshot, Arc::downgrade(&view));
+        self.0.lock().insert(handed.snapshot, Arc::downgrade(&view));
         Ok(view)
     }
 }
@@ -84,11 +85,7 @@ impl View {
 
     /// Leaves the clone and its session to the successor.
     pub(super) fn disown(&self) {
-        if let Some(held) = self
-            .1
-            .get()
-            .and_then(|scratch| scratch.held.lock().unwrap_or_else(PoisonError::into_inner).take())
-        {
+        if let Some(held) = self.1.get().and_then(|scratch| scratch.held.lock().take()) {
             let _ = held.send(());
         }
     }

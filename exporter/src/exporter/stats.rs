@@ -3,9 +3,10 @@
 //! The exporter hears of no rename and no delete. A reader of the counters looks the exports up, and tells it with [`relabel`].
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use csnap_proto::Target;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(super) use csnap_control::exporter::{ExportId, ExportStats, ExporterStats};
@@ -29,7 +30,7 @@ pub(super) struct InProgress<'a>(&'a Tally, Instant);
 
 impl Drop for InProgress<'_> {
     fn drop(&mut self) {
-        let mut all = self.0.in_progress();
+        let mut all = self.0.in_progress.lock();
         if let Ok(index) = all.binary_search(&self.1) {
             all.remove(index);
         }
@@ -37,21 +38,16 @@ impl Drop for InProgress<'_> {
 }
 
 impl Tally {
-    fn in_progress(&self) -> MutexGuard<'_, VecDeque<Instant>> {
-        self.in_progress.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn begin_request(&self) -> InProgress<'_> {
         // The time is read under the lock, which keeps the list sorted.
-        let mut all = self.in_progress();
+        let mut all = self.in_progress.lock();
         let now = Instant::now();
         all.push_back(now);
         InProgress(self, now)
     }
 
     pub(super) fn on_failure(&self, reason: &str) {
-        *self.last_failure.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some((Instant::now(), reason.to_owned()));
+        *self.last_failure.lock() = Some((Instant::now(), reason.to_owned()));
     }
 }
 
@@ -73,13 +69,9 @@ impl Entry {
 pub(super) struct Tallies(Mutex<VecDeque<Entry>>);
 
 impl Tallies {
-    fn all(&self) -> MutexGuard<'_, VecDeque<Entry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The export counts as attached while the caller holds the result.
     pub(super) fn of(&self, id: ExportId, target: &Target) -> Arc<Tally> {
-        let mut all = self.all();
+        let mut all = self.0.lock();
         let known = all.iter().position(|entry| entry.id == id).and_then(|index| all.remove(index));
         let tally = known.map(|entry| entry.tally).unwrap_or_default();
         while all.iter().filter(|entry| !entry.is_attached()).count() > DETACHED_MAX {
@@ -92,7 +84,7 @@ impl Tallies {
 
     /// An attached export keeps its counters even if no list shows it, like a writable view.
     pub(super) fn relabel(&self, changes: Vec<(ExportId, Option<Target>)>) -> Vec<(ExportId, Target)> {
-        let (mut all, mut changes) = (self.all(), BTreeMap::from_iter(changes));
+        let (mut all, mut changes) = (self.0.lock(), BTreeMap::from_iter(changes));
         all.retain_mut(|entry| match changes.remove(&entry.id) {
             Some(Some(target)) => {
                 entry.target = target;
@@ -106,14 +98,15 @@ impl Tallies {
 
     pub(super) fn longest_waits(&self) -> Vec<(Target, u64)> {
         let longest = |Entry { target, tally, .. }: &Entry| {
-            let began = *tally.in_progress().front()?;
+            let began = *tally.in_progress.lock().front()?;
             Some((target.clone(), began.elapsed().as_secs()))
         };
-        self.all().iter().filter_map(longest).collect()
+        self.0.lock().iter().filter_map(longest).collect()
     }
 
     pub(super) fn stalls(&self) -> Vec<(Target, Stall)> {
-        self.all()
+        self.0
+            .lock()
             .iter()
             .flat_map(|entry| std::iter::repeat(entry.target.clone()).zip(entry.tally.meter.stalls.list()))
             .collect()
@@ -122,7 +115,7 @@ impl Tallies {
     /// Of exports with the same name, only the newest is shown.
     pub(super) fn read(&self) -> ExporterStats {
         let read = |entry: &Entry| {
-            let failure = entry.tally.last_failure.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let failure = entry.tally.last_failure.lock().clone();
             ExportStats {
                 target: entry.target.clone(),
                 is_attached: entry.is_attached(),
@@ -131,7 +124,7 @@ impl Tallies {
             }
         };
         let by_name: BTreeMap<_, _> =
-            self.all().iter().map(|entry| (entry.target.clone(), read(entry))).collect();
+            self.0.lock().iter().map(|entry| (entry.target.clone(), read(entry))).collect();
         ExporterStats {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             exports: by_name.into_values().collect(),

@@ -243,7 +243,7 @@ impl Tenancy {
     /// Asks for a volume that this process has a loan of, until it is given.
     async fn take_back(&self, size_bytes: u64) -> Result<Arc<Volume>, RequestError> {
         let ask = || async {
-            let opened = Volume::take_back_on(&self.reactor, self.config.clone(), &self.geometry).await;
+            let opened = Volume::take_back(&self.reactor, self.config.clone(), &self.geometry).await;
             self.judge(opened, size_bytes).await
         };
         self.take(ask).await

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use csnap_nbd_export::export::{Bitmap, Bitmaps, ExportInfo, Exports, Listed, OpenError};
 use csnap_proto::access::Grant;
 use csnap_proto::{Caller, Name, Role, Target};
 
 use super::name::ExportName;
-use csnap_nbd_export::export::{Bitmap, Bitmaps, ExportInfo, Exports, Listed, OpenError};
 
 /// Exports behind the grants of one client.
 pub(super) struct Visitor<X> {

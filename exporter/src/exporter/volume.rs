@@ -1,12 +1,17 @@
 //! An attached volume or snapshot as an export: the words of one API in those of the other.
 
 use std::ops::Deref;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use csnap_client::{ErrnoClass, Operator, Reactor, RequestError, Volume};
+use csnap_nbd_export::core::limits::CACHE_PIECE_BYTES;
+use csnap_nbd_export::export::{
+    Attempt, Bitmap, BlockExtent, ChangedExtent, ErrorKind, Export, ExportError, Zeroing,
+};
+use csnap_nbd_export::meter::Meter;
 use csnap_proto::Target;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest};
 use csnap_proto::message::policy::Limit;
@@ -22,11 +27,6 @@ use super::scratch::View;
 use super::stats::Tally;
 use super::tenancy::Tenancy;
 use super::throttle::Throttle;
-use csnap_nbd_export::core::limits::CACHE_PIECE_BYTES;
-use csnap_nbd_export::export::{
-    Attempt, Bitmap, BlockExtent, ChangedExtent, ErrorKind, Export, ExportError, Zeroing,
-};
-use csnap_nbd_export::meter::Meter;
 
 /// Most of a range whose allocation is looked at for one request, bytes.
 const STATUS_BYTES_MAX: u64 = 1 << 30;
@@ -59,10 +59,10 @@ pub struct Attachment {
     /// What the last connection was told.
     size_bytes: AtomicU64,
     /// As it was called when it was opened last.
-    target: std::sync::Mutex<Target>,
+    target: parking_lot::Mutex<Target>,
     operator: Arc<Mutex<Operator>>,
     bitmaps: bitmaps::Known,
-    complaints: std::sync::Mutex<Complaints>,
+    complaints: parking_lot::Mutex<Complaints>,
     /// The pool is known to punch holes, which fast zeroing needs.
     punches: bool,
     /// The logical sector size of the disk.
@@ -70,7 +70,7 @@ pub struct Attachment {
     /// Goes with this, if it is one.
     view: Option<Arc<View>>,
     tally: Arc<Tally>,
-    throttle: std::sync::Mutex<Throttle>,
+    throttle: parking_lot::Mutex<Throttle>,
 }
 
 /// What requests go to.
@@ -118,8 +118,9 @@ impl VolumeExport {
         sector_bytes: u32,
         tally: Arc<Tally>,
     ) -> Self {
-        let target = std::sync::Mutex::new(behind.geometry().target.clone());
-        let (bitmaps, complaints) = (bitmaps::Known::new(Arc::clone(&operator)), std::sync::Mutex::default());
+        let target = parking_lot::Mutex::new(behind.geometry().target.clone());
+        let (bitmaps, complaints) =
+            (bitmaps::Known::new(Arc::clone(&operator)), parking_lot::Mutex::default());
         let size_bytes = AtomicU64::new(behind.geometry().size_bytes);
         let attachment = Attachment {
             behind,
@@ -155,7 +156,7 @@ impl VolumeExport {
 
     /// Somebody opened it under this name.
     pub(super) fn is_called(&self, target: &Target) {
-        self.target.lock().unwrap_or_else(PoisonError::into_inner).clone_from(target);
+        self.target.lock().clone_from(target);
     }
 
     /// The server says that the volume has grown under this attachment, which hears so by itself.
@@ -248,7 +249,7 @@ impl VolumeExport {
 
     /// As it was called when it was opened last.
     pub(super) fn target(&self) -> Target {
-        self.target.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.target.lock().clone()
     }
 
     pub(super) fn view(&self) -> Option<Arc<View>> {
@@ -296,7 +297,7 @@ impl VolumeExport {
         }
         if let Err(RequestError::Media(reason) | RequestError::Process(reason)) = &result {
             self.tally.on_failure(reason);
-            let (unsaid, is_said) = self.complaints.lock().unwrap_or_else(PoisonError::into_inner).next();
+            let (unsaid, is_said) = self.complaints.lock().next();
             if is_said {
                 let target = self.target().to_string();
                 tracing::error!(target, reason, unsaid, "a request failed");
@@ -324,10 +325,10 @@ pub(super) fn export_error(error: RequestError) -> ExportError {
     ExportError::new(kind, error.to_string())
 }
 
-fn attempted(result: Result<csnap_client::Attempt, RequestError>) -> Attempt {
+fn attempted(result: Result<bool, RequestError>) -> Attempt {
     match result {
-        Ok(csnap_client::Attempt::Done) => Attempt::Done,
-        Ok(csnap_client::Attempt::WouldBlock) => Attempt::WouldBlock,
+        Ok(true) => Attempt::Done,
+        Ok(false) => Attempt::WouldBlock,
         Err(error) => Attempt::Failed(export_error(error)),
     }
 }
@@ -358,11 +359,7 @@ impl Export for VolumeExport {
     fn admit(&self, bytes: u64) -> Result<(), Duration> {
         match self.attached().map(|volume| volume.limit()) {
             None | Some(Limit::NONE) => Ok(()),
-            Some(limit) => self.throttle.lock().unwrap_or_else(PoisonError::into_inner).admit(
-                tokio::time::Instant::now(),
-                limit,
-                bytes,
-            ),
+            Some(limit) => self.throttle.lock().admit(tokio::time::Instant::now(), limit, bytes),
         }
     }
 

@@ -12,18 +12,21 @@
 //! somebody has it: a flush on any connection covers what was acknowledged on all, and that may be lost.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use csnap_client::{ClientConfig, Loan, Operator, Reactor, RequestError, Sharing};
+use csnap_nbd_export::export::{Bitmap, Bitmaps, Export, ExportInfo, Exports, Listed, OpenError};
+use csnap_nbd_export::shell::age::LOST_WRITES;
+use csnap_nbd_export::shell::client::Client;
 use csnap_proto::message::local::ClientReport;
 use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::{Epoch, Name, RECONNECT, Target, Term};
 use csnap_storage::posix::Backend;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OnceCell, watch};
 use tracing::{info, warn};
 
-use super::bindings::Announcer;
-use super::bindings::Bindings;
+use super::bindings::{Announcer, Bindings};
 use super::bitmaps;
 use super::lookup::{
     Found, Identity, Mode, description, not_attached, not_done, offers_fast_zero, with_sectors,
@@ -33,9 +36,6 @@ use super::scratch;
 use super::stats::{ExportId, Tallies};
 use super::tenancy::Tenancy;
 use super::volume::{Behind, VolumeExport};
-use csnap_nbd_export::export::{Bitmap, Bitmaps, Export, ExportInfo, Exports, Listed, OpenError};
-use csnap_nbd_export::shell::age::LOST_WRITES;
-use csnap_nbd_export::shell::client::Client;
 
 /// Most names in a list; a client that wants others asks for them by name.
 const LISTED_MAX: usize = csnap_nbd_export::core::limits::LISTED_MAX as usize;
@@ -79,16 +79,12 @@ struct Slot {
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // What it guards is whole between any two statements.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 impl Volumes {
     /// Nothing attached yet. `operator` asks the server what there is.
-    pub fn new(client: ClientConfig, operator: Operator) -> Self {
-        Self::with_backend(client, operator, Backend::Auto)
-    }
-
-    pub(super) fn with_backend(client: ClientConfig, operator: Operator, backend: Backend) -> Self {
+    pub(super) fn new(client: ClientConfig, operator: Operator, backend: Backend) -> Self {
         let (serves, told) = watch::channel(Term(0));
         let operator = Arc::new(tokio::sync::Mutex::new(operator.told_by(told.clone())));
         let announcer =

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use csnap_nbd_export::export::OpenError;
 use csnap_proto::binding::Standing;
 use csnap_proto::message::label::ObjectId;
 use csnap_proto::message::owner::{Access, Consumer};
@@ -15,7 +16,6 @@ use super::{
     ConnectionId, Disk, Effect, Entry, Flaw, FrontEnd, GuestTable, Key, Mode, Peer, PoolIdentity, Record,
     Stage, User, is_durable,
 };
-use csnap_nbd_export::export::OpenError;
 
 /// Over vhost-user, the source of a migration reconnects by itself until it exits. Only a QEMU that stays for longer is reported.
 const SOURCE_EXITS_WITHIN: Duration = Duration::from_secs(30);

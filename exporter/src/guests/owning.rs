@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use csnap_nbd_export::export::OpenError;
 use csnap_proto::binding::{Binding, Void};
 use csnap_proto::message::label::ObjectId;
 use csnap_proto::message::owner::{Access, Need, Obstacle, OwnedDisk, Owner, OwnerRequest};
@@ -9,7 +10,6 @@ use csnap_proto::message::volume::Attach;
 use csnap_proto::{Feature, Generation, GuestId, VolumeId};
 
 use super::{Entry, GuestTable, Key, Mode, User};
-use csnap_nbd_export::export::OpenError;
 
 /// One step towards a correct record on the server.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,13 +3,13 @@
 //! A tool owns nothing, but some reconnect by themselves, such as a remote QEMU with a plain export name. While such a tool is connected,
 //! it has a lapsed binding that names its exporter. An exporter that finds the binding of another asks the server what became of that one.
 
+use csnap_nbd_export::export::OpenError;
 use csnap_proto::binding::Void;
 use csnap_proto::message::label::ObjectId;
 use csnap_proto::message::owner::{Consumer, OwnerRequest};
 use csnap_proto::{Time, VolumeId};
 
 use super::{ConnectionId, Disk, Effect, Entry, Flaw, GuestTable, Key, Mode, Peer, Record, User};
-use csnap_nbd_export::export::OpenError;
 
 /// How the names of local programs begin that can reconnect without their user's knowledge.
 const RECONNECTING_PROGRAMS: [&str; 3] = ["qemu", "nbd-client", "nbdkit"];

@@ -3,13 +3,13 @@
 //! The steps are [`GuestTable::begin_write`], the attach if the volume is elsewhere, the [`Announcement`] to the server, the wait for
 //! [`GuestTable::may_write`], and [`GuestTable::on_write_granted`].
 
+use csnap_nbd_export::export::OpenError;
 use csnap_proto::binding::Void;
 use csnap_proto::message::owner::{Access, OwnedDisk, OwnerRequest, Writer};
 use csnap_proto::{FORCE, Feature, GuestId, SHARED};
 
 use super::peer::is_machine;
 use super::{ConnectionId, Entry, Flaw, GuestTable, Mode, Stage, User};
-use csnap_nbd_export::export::OpenError;
 
 /// Tells the server of a first write.
 #[derive(Clone, Debug)]

@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use csnap_client::{Operator, ServerSource};
-use csnap_exporter::{ExportConfig, run};
+use csnap_control::node::NodeConfig;
+use csnap_exporter::run;
 use csnap_nbd_export::shell::Stop;
 use csnap_proto::frame::{FrameDecoder, encode};
 use csnap_proto::message::local::{ClientReport, FromAgent, ToAgent};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Source};
 use csnap_proto::{ChunkSize, Frame, InstanceId, Name, PoolId, RequestId, RequestToken, Term};
-use csnap_server::shell::ServerConfig;
 use csnap_server::term::{PoolToml, create_pool};
 use csnap_storage::posix::{Backend, PosixOptions, PosixStorage};
 use csnap_transport::Stream;
@@ -197,26 +197,19 @@ impl Cluster {
         self.dir.path().join(name)
     }
 
+    fn config(&self, node: Name) -> NodeConfig {
+        NodeConfig::new(node, self.path("pool"), Vec::<std::net::SocketAddr>::new(), self.dir.path())
+    }
+
     /// Starts a server; it takes over under a new term.
     pub fn start_server(&mut self) {
-        let config = ServerConfig {
-            node: node(),
-            pool: self.path("pool"),
-            agent_sock: self.path("agent.sock"),
-            listen: "127.0.0.1:0".parse().expect("an address"),
-            backend: Backend::Threads,
-            client_lease: Duration::from_secs(15),
-            drain_timeout: Duration::from_secs(5),
-            map_cache_bytes: 64 << 20,
-            low_bytes: 0,
-            on_full: csnap_server::core::OnFull::Enospc,
-        };
+        let config = NodeConfig { client_lease_ms: 15_000, full_below_bytes: 0, ..self.config(node()) };
         self.server = Some(Daemon::start(move |stopped| {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
             let shutdown = async { drop(stopped.await) };
             runtime
-                .block_on(csnap_server::shell::run(config, <_>::default(), Box::pin(shutdown)))
+                .block_on(csnap_server::shell::run(config, Backend::Threads, None, Box::pin(shutdown)))
                 .expect("the server ends well");
         }));
     }
@@ -230,19 +223,7 @@ impl Cluster {
     /// Starts an exporter; gives its socket.
     pub fn start_exporter(&self, name: &str) -> (Daemon, PathBuf) {
         let socket = self.path(&format!("{name}.sock"));
-        let config = ExportConfig {
-            node: Name::new(name).expect("a name"),
-            pool: self.path("pool"),
-            pool_shared: false,
-            agent_sock: self.path("agent.sock"),
-            nbd_unix: socket.clone(),
-            nbd_tcp: None,
-            nbd_tls: None,
-            nbd_access: Default::default(),
-            unique_cache_bytes: 1 << 20,
-            writeback_bytes: 64 << 20,
-            locks_reads: false,
-        };
+        let config = NodeConfig { nbd_unix: socket.clone(), ..self.config(Name::new(name).expect("a name")) };
         let daemon = Daemon::start(move |stopped| {
             let runtime = csnap_exporter::runtime().expect("a runtime");
             let stop = async {

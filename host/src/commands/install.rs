@@ -139,7 +139,7 @@ async fn readmit_lockd(bundle: &Bundle, layout: &Installed) -> anyhow::Result<()
     let (gathered, node) = (group::gather(&lockds).await, &bundle.host.name);
     let is_own = |lockd: &ReplicaView| lockd.node.as_ref() == Some(node);
     let outside = gathered.find(is_own).into_iter().find(|(_, view)| !gathered.is_member(view.own));
-    let has_seat = gathered.replicas().iter().any(|lockd| is_own(lockd) && gathered.is_member(lockd.replica));
+    let has_seat = gathered.members().iter().any(is_own);
     if let Some((address, _)) = outside.filter(|_| gathered.leader().is_some() && has_seat) {
         group::add(&lockds, address, node).await?;
     }

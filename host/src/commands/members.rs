@@ -6,10 +6,10 @@ use std::time::Duration;
 use anyhow::Context;
 use csnap::{Cluster, Consent};
 use csnap_admin::process::notice;
-use csnap_admin::random::draw;
 use csnap_admin::{PoolName, fail, one_line, scrub};
 use csnap_proto::Name;
 use csnap_transport::certificate::Roots;
+use csnap_transport::os::draw;
 
 use super::local::Local;
 use super::reboot;
@@ -28,7 +28,7 @@ const REPORTS_WITHIN: Duration = Duration::from_secs(2);
 
 /// Returns the token, and its expiry in seconds since 1970.
 pub async fn token(dir: &Path, host: Host, seconds: i64) -> anyhow::Result<(String, i64)> {
-    let (local, secret) = (without(dir, &host.name).await?, draw()?);
+    let (local, secret) = (without(dir, &host.name).await?, draw());
     local
         .ask_authority::<()>(&Request::Change(Change::Invite {
             host: host.clone(),

@@ -1,6 +1,5 @@
 //! A host, as the command line and the bundles name it.
 
-use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
@@ -8,8 +7,9 @@ use csnap::Name;
 use serde::{Deserialize, Serialize};
 
 /// `NAME=ADDRESS`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[serde(try_from = "String", into = "String")]
+#[display("{name}={address}")]
 pub struct Host {
     pub name: Name,
     /// An IP address without brackets, or a host name.
@@ -65,22 +65,4 @@ impl FromStr for Host {
     }
 }
 
-impl fmt::Display for Host {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}={}", self.name, self.address)
-    }
-}
-
-impl TryFrom<String> for Host {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
-    }
-}
-
-impl From<Host> for String {
-    fn from(host: Host) -> Self {
-        host.to_string()
-    }
-}
+csnap_proto::stored_as_text!(Host);

@@ -39,7 +39,7 @@ pub(super) async fn preview(host: &Daemon, change: &Change) -> anyhow::Result<Ve
         for node in after.keepers(service).into_iter().filter(|node| !before.keepers(service).contains(node))
         {
             let status = Box::pin(Cluster::new(host.layout.of_pool(pool).run).status()).await;
-            // A pool that is down may need this very replica, and a host of an earlier release cannot tell.
+            // A pool that is down may need this very replica.
             if let Some(free_bytes) = status.ok().and_then(|status| status.pool?.free_bytes)
                 && let Ok(room) = host.ask::<u64>(&after.host(&node)?, &Request::Room(pool)).await
                 && room < free_bytes / 100 * FREE_PERCENT_KEPT_MIN

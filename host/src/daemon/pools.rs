@@ -46,7 +46,7 @@ pub(super) async fn check(
     let (account, path) = (host.manager.account()?, PathBuf::from(pool.location));
     // A mount that hangs must not stop the daemon.
     tokio::task::spawn_blocking(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = csnap_transport::runtime::new()?;
         let is_unused = runtime.block_on(Box::pin(shared_pool::check(&path, &pool.id)))?;
         account
             .filter(|_| is_directory(&path))

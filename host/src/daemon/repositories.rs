@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use csnap::Cluster;
-use csnap::RepositorySummary;
+use csnap::{Cluster, RepositorySummary};
 use csnap_admin::{Cure, text};
 use csnap_proto::Name;
 

@@ -6,10 +6,9 @@ use std::path::Path;
 
 use anyhow::Context;
 use csnap::Code;
-use csnap_admin::fail;
 use csnap_admin::hosts::Hosts;
-use csnap_admin::pool;
 use csnap_admin::process::notice;
+use csnap_admin::{fail, pool};
 use csnap_agent::NodeConfig;
 use csnap_agent::config::FenceConfig;
 use csnap_exporter::LocalAccess;

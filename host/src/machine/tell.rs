@@ -1,9 +1,9 @@
 //! Messages that are not repeated.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 
 use csnap_admin::process::notice;
+use parking_lot::Mutex;
 
 /// Most messages that are remembered as told; then all may be told again.
 const TOLD_MAX: usize = 256;
@@ -11,7 +11,7 @@ const TOLD_MAX: usize = 256;
 /// Tells the user something about `subject`, unless that was told before, if only with other numbers in it.
 pub fn tell_once(subject: &str, text: &str) {
     static TOLD: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let mut told = TOLD.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut told = TOLD.lock();
     if told.len() == TOLD_MAX {
         told.clear();
     }

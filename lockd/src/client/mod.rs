@@ -39,9 +39,6 @@
 //! - after `SessionLost` or `Closed` nothing of the session surfaces any more, and nothing of it is held.
 
 mod core;
-pub mod election;
-#[cfg(feature = "shell")]
-pub mod elector;
 mod interface;
 mod pending;
 #[cfg(feature = "shell")]

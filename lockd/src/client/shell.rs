@@ -4,23 +4,19 @@
 //! the session does, or its owner drops [`LockSession`].
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
-use csnap_proto::Time;
-use csnap_proto::frame::{FrameDecoder, encode};
 use csnap_proto::limits::OPERATIONS_PER_SESSION_MAX;
-use csnap_proto::message::lock::{FromLockd, LockOp, LockReply};
+use csnap_proto::message::lock::{LockOp, LockReply, ToLockd};
+use csnap_proto::{Frame, Time};
+pub use csnap_transport::os::now;
 use csnap_transport::{Stream, Unreached, frames};
-use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::debug;
 
 use super::{ClientEvent, ClientInput, ClientOutput, LockClient, Lockds, Ticket};
-pub use crate::shell::socket::now;
 
 /// Events that the owner has not taken; beyond, the task waits for it, and the lease may run out.
 const EVENTS_MAX: usize = 4096;
@@ -32,7 +28,6 @@ const OUTGOING_MAX: usize = OPERATIONS_PER_SESSION_MAX + 16;
 
 enum Request {
     Operate(LockOp, oneshot::Sender<LockReply>),
-    SetRenewing(bool),
     Close,
 }
 
@@ -79,11 +74,6 @@ impl LockSession {
         answered.await.map_err(|_| SessionOver)
     }
 
-    /// As [`LockClient::set_renewing`].
-    pub async fn set_renewing(&self, renewing: bool) {
-        let _ = self.requests.send(Request::SetRenewing(renewing)).await;
-    }
-
     /// As [`LockClient::confirmed_at`], as it changes; what a holder counts its [`Tenure`](super::Tenure) from.
     #[must_use]
     pub fn confirmed(&self) -> watch::Receiver<Option<Time>> {
@@ -106,7 +96,7 @@ impl LockSession {
 /// The connection that the client asked for last.
 struct Current {
     attempt: u64,
-    outgoing: mpsc::Sender<BytesMut>,
+    outgoing: mpsc::Sender<Frame<ToLockd>>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -144,7 +134,6 @@ impl Keeper {
                             self.waiting.insert(ticket, answer);
                         }
                     }
-                    Some(Request::SetRenewing(renewing)) => self.client.set_renewing(now(), renewing, &mut out),
                     Some(Request::Close) => self.client.step(now(), ClientInput::Close, &mut out),
                     None => break,
                 },
@@ -192,9 +181,7 @@ impl Keeper {
                 }
                 ClientOutput::Send { attempt, frame } => {
                     if let Some(current) = self.current.take_if(|current| current.attempt == attempt) {
-                        let mut bytes = BytesMut::new();
-                        encode(&frame, &mut bytes);
-                        match current.outgoing.try_send(bytes) {
+                        match current.outgoing.try_send(frame) {
                             Err(TrySendError::Full(_)) => {
                                 current.task.abort();
                                 full = Some(attempt);
@@ -220,43 +207,18 @@ impl Keeper {
 async fn converse(
     reached: Result<Stream, Unreached>,
     attempt: u64,
-    queue: mpsc::Receiver<BytesMut>,
+    queue: mpsc::Receiver<Frame<ToLockd>>,
     events: mpsc::Sender<ClientInput>,
 ) {
     match reached {
         Ok(stream) => {
             let _ = events.send(ClientInput::Connected { attempt }).await;
             // However it ends, the client is told the same.
-            let _ = exchange(stream, attempt, queue, &events).await;
+            let _ =
+                frames::converse(stream, queue, &events, |frame| ClientInput::Received { attempt, frame })
+                    .await;
         }
         Err(error) => debug!("{error}"),
     }
     let _ = events.send(ClientInput::Disconnected { attempt }).await;
-}
-
-async fn exchange(
-    stream: Stream,
-    attempt: u64,
-    mut queue: mpsc::Receiver<BytesMut>,
-    events: &mpsc::Sender<ClientInput>,
-) -> io::Result<()> {
-    let (mut reader, mut writer) = stream.into_split();
-    let read = async {
-        let mut decoder = FrameDecoder::default();
-        while let Some(frame) = frames::next::<FromLockd>(&mut reader, &mut decoder).await? {
-            let _ = events.send(ClientInput::Received { attempt, frame }).await;
-        }
-        Ok(())
-    };
-    let write = async {
-        while let Some(mut bytes) = queue.recv().await {
-            writer.write_all_buf(&mut bytes).await?;
-            writer.flush().await?;
-        }
-        Ok(())
-    };
-    tokio::select! {
-        ended = read => ended,
-        ended = write => ended,
-    }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use csnap_proto::Time;
 
-use crate::broken::Broken;
+use csnap_proto::canary::Broken;
 
 /// What a holder owes now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

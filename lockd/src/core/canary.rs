@@ -2,7 +2,7 @@
 //! cargo feature `canary`, which no release build has; without it every question is `false`.
 
 /// A rule to break.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::VariantArray)]
 pub enum Canary {
     /// Grant a new lock although conversions wait.
     PassTheConvertQueue,
@@ -28,22 +28,5 @@ pub enum Canary {
     KeepEphemerals,
 }
 
-impl Canary {
-    /// All of them, with the names by which they are chosen.
-    pub const ALL: [(Self, &'static str); 11] = [
-        (Self::PassTheConvertQueue, "pass-the-convert-queue"),
-        (Self::NoWakeupAfterCancel, "no-wakeup-after-cancel"),
-        (Self::KeepValidityAtDeath, "keep-validity-at-death"),
-        (Self::ReuseTermAfterDelete, "reuse-term-after-delete"),
-        (Self::AdoptWithoutSecret, "adopt-without-secret"),
-        (Self::AdoptWithoutNewTerm, "adopt-without-new-term"),
-        (Self::DropOrphans, "drop-orphans"),
-        (Self::IgnoreCircles, "ignore-circles"),
-        (Self::ApplyTwice, "apply-twice"),
-        (Self::ReuseVersionAfterDelete, "reuse-version-after-delete"),
-        (Self::KeepEphemerals, "keep-ephemerals"),
-    ];
-}
-
 /// The one rule that this table breaks: none, outside tests.
-pub type Broken = crate::broken::Broken<Canary>;
+pub type Broken = csnap_proto::canary::Broken<Canary>;

@@ -14,16 +14,16 @@ const WAITING: [(Flags, &str); 3] = [
 
 /// Checks the flags of a request for a new lock; the error says what does not go together.
 pub fn check_lock(mode: Mode, flags: Flags) -> Result<(), &'static str> {
-    if flags.has(Flags::QUECVT) {
+    if flags.contains(Flags::QUECVT) {
         return Err("QUECVT is for conversions");
     }
-    if flags.has(Flags::CONVDEADLK) {
+    if flags.contains(Flags::CONVDEADLK) {
         return Err("CONVDEADLK is for conversions");
     }
-    if flags.has(Flags::EXPEDITE) && mode != Mode::Nl {
+    if flags.contains(Flags::EXPEDITE) && mode != Mode::Nl {
         return Err("EXPEDITE is for new NL locks");
     }
-    if flags.has(Flags::EXPEDITE | Flags::NOQUEUE) {
+    if flags.contains(Flags::EXPEDITE | Flags::NOQUEUE) {
         return Err("EXPEDITE never waits: leave NOQUEUE out");
     }
     check_both(flags)
@@ -31,10 +31,10 @@ pub fn check_lock(mode: Mode, flags: Flags) -> Result<(), &'static str> {
 
 /// Checks the flags of a conversion.
 pub fn check_convert(from: Mode, to: Mode, flags: Flags) -> Result<(), &'static str> {
-    if flags.has(Flags::EXPEDITE) {
+    if flags.contains(Flags::EXPEDITE) {
         return Err("EXPEDITE is for new NL locks");
     }
-    if flags.has(Flags::QUECVT) && !queues_conversion(from, to) {
+    if flags.contains(Flags::QUECVT) && !queues_conversion(from, to) {
         return Err("QUECVT is for conversions to a higher mode, or between CW and PR");
     }
     check_both(flags)
@@ -42,7 +42,7 @@ pub fn check_convert(from: Mode, to: Mode, flags: Flags) -> Result<(), &'static 
 
 /// Checks the flags of an unlock.
 pub fn check_unlock(flags: Flags) -> Result<(), &'static str> {
-    if flags.without(Flags::FORCEUNLOCK) == Flags::NONE {
+    if flags.difference(Flags::FORCEUNLOCK) == Flags::NONE {
         Ok(())
     } else {
         Err("an unlock takes FORCEUNLOCK and no other flag")
@@ -50,24 +50,24 @@ pub fn check_unlock(flags: Flags) -> Result<(), &'static str> {
 }
 
 fn check_both(flags: Flags) -> Result<(), &'static str> {
-    if flags.has(Flags::FORCEUNLOCK) {
+    if flags.contains(Flags::FORCEUNLOCK) {
         return Err("FORCEUNLOCK is for unlocks");
     }
-    if flags.has(Flags::NOQUEUEBAST) && !flags.has(Flags::NOQUEUE) {
+    if flags.contains(Flags::NOQUEUEBAST) && !flags.contains(Flags::NOQUEUE) {
         return Err("NOQUEUEBAST goes with NOQUEUE: who queues tells holders anyway");
     }
-    if flags.has(Flags::ALTPR | Flags::ALTCW) {
+    if flags.contains(Flags::ALTPR | Flags::ALTCW) {
         return Err("ALTPR and ALTCW are two alternatives: leave one out");
     }
-    let idle = WAITING.iter().find(|(flag, _)| flags.has(*flag | Flags::NOQUEUE));
+    let idle = WAITING.iter().find(|(flag, _)| flags.contains(*flag | Flags::NOQUEUE));
     idle.map_or(Ok(()), |(_, why)| Err(*why))
 }
 
 /// The mode that is as good as the wanted one, if the flags say so.
 pub(super) fn alternative(wanted: Mode, flags: Flags) -> Option<Mode> {
-    if flags.has(Flags::ALTPR) && wanted != Mode::Pr {
+    if flags.contains(Flags::ALTPR) && wanted != Mode::Pr {
         Some(Mode::Pr)
-    } else if flags.has(Flags::ALTCW) && wanted != Mode::Cw {
+    } else if flags.contains(Flags::ALTCW) && wanted != Mode::Cw {
         Some(Mode::Cw)
     } else {
         None
@@ -115,7 +115,7 @@ mod tests {
         assert!(check_convert(Mode::Nl, Mode::Cr, Flags::EXPEDITE).is_err());
         assert!(check_convert(Mode::Nl, Mode::Cr, Flags::CONVDEADLK | Flags::NOQUEUE).is_err());
         assert!(check_convert(Mode::Nl, Mode::Cr, Flags::NOQUEUE | Flags::NOQUEUEBAST).is_ok());
-        for (_, flag) in Flags::ALL {
+        for flag in Flags::all() {
             assert_eq!(check_unlock(flag).is_ok(), flag == Flags::FORCEUNLOCK);
         }
     }

@@ -22,7 +22,7 @@ pub enum Canary {
 }
 
 /// The rule that is broken: none, outside tests.
-pub type Broken = crate::broken::Broken<Canary>;
+pub type Broken = csnap_proto::canary::Broken<Canary>;
 
 /// What is asked for, as far as it matters who asks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,12 +4,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use bytes::BytesMut;
 use csnap_proto::Frame;
-use csnap_proto::frame::{FrameDecoder, encode};
-use csnap_proto::message::lock::{FromLockd, ToLockd};
+use csnap_proto::message::lock::ToLockd;
 use csnap_transport::{Address, Stream, Tls, Unreached, frames};
-use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tracing::warn;
@@ -23,8 +20,7 @@ const REACH_WITHIN: Duration = Duration::from_secs(2);
 
 struct Call {
     to: SocketAddr,
-    /// Bounded by what the mover leaves unanswered.
-    outgoing: mpsc::UnboundedSender<BytesMut>,
+    outgoing: mpsc::Sender<Frame<ToLockd>>,
     task: JoinHandle<()>,
 }
 
@@ -49,7 +45,8 @@ impl Calls {
     }
 
     pub(super) fn call(&mut self, id: CallId, address: SocketAddr) {
-        let (outgoing, queue) = mpsc::unbounded_channel();
+        // The mover bounds the frames that it leaves unanswered.
+        let (outgoing, queue) = mpsc::channel(tokio::sync::Semaphore::MAX_PERMITS);
         let (tls, events) = (self.tls.clone(), self.events.clone());
         let task = tokio::task::spawn_local(async move {
             let lost = match converse(id, address, tls.as_ref(), queue, &events).await {
@@ -63,9 +60,7 @@ impl Calls {
 
     pub(super) fn say(&self, id: CallId, frame: &Frame<ToLockd>) {
         if let Some(call) = self.open.get(&id) {
-            let mut bytes = BytesMut::new();
-            encode(frame, &mut bytes);
-            let _ = call.outgoing.send(bytes);
+            let _ = call.outgoing.try_send(frame.clone());
         }
     }
 
@@ -96,7 +91,7 @@ async fn converse(
     id: CallId,
     address: SocketAddr,
     tls: Option<&Tls>,
-    mut queue: mpsc::UnboundedReceiver<BytesMut>,
+    queue: mpsc::Receiver<Frame<ToLockd>>,
     events: &Events,
 ) -> Unreached {
     let stream = match tokio::time::timeout(REACH_WITHIN, reach(address, tls)).await {
@@ -105,25 +100,6 @@ async fn converse(
         Err(_) => return Unreached::Away("timed out".to_owned()),
     };
     let _ = events.send(Event::Called(Input::Called(id))).await;
-    let (mut reader, mut writer) = stream.into_split();
-    let read = async {
-        let mut decoder = FrameDecoder::default();
-        loop {
-            match frames::expect::<FromLockd>(&mut reader, &mut decoder).await {
-                Ok(frame) => drop(events.send(Event::Called(Input::Heard(id, frame))).await),
-                Err(error) => return error.into(),
-            }
-        }
-    };
-    let write = async {
-        while let Some(mut bytes) = queue.recv().await {
-            writer.write_all_buf(&mut bytes).await?;
-            writer.flush().await?;
-        }
-        std::io::Result::Ok(())
-    };
-    tokio::select! {
-        ended = read => ended,
-        ended = write => ended.map_or_else(Unreached::from, |()| Unreached::Away("no longer needed".to_owned())),
-    }
+    let ended = frames::converse(stream, queue, events, |frame| Event::Called(Input::Heard(id, frame))).await;
+    ended.map_or_else(Unreached::from, |()| Unreached::Away("it closed the connection".to_owned()))
 }

@@ -17,7 +17,6 @@ mod introduction;
 mod lateness;
 mod peers;
 mod places;
-pub(crate) mod socket;
 #[cfg(test)]
 mod space_tests;
 mod start;
@@ -26,7 +25,8 @@ mod tests;
 #[cfg(test)]
 mod tls_tests;
 
-use csnap_control::lockd::greeting;
+use csnap_control::lockd::{greeting, socket};
+use csnap_transport::os::{draw, now};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -49,8 +49,6 @@ use self::door::{Door, Guest};
 use self::hello::Hello;
 use self::lateness::Lateness;
 use self::peers::{Own, Peer, Peers, Seats};
-use self::socket::now;
-use self::start::random;
 use crate::core::ConnectionId;
 use crate::replica::{
     Base, ClusterId, Forming, Heard, Members, PeerMessage, ReplicaConfig, ReplicaId, ReplicaLog, Saved,
@@ -139,7 +137,7 @@ struct Daemon {
 impl Daemon {
     fn meet_peers(&mut self) -> anyhow::Result<()> {
         let address = self.config.peer_listen.expect("checked with the configuration");
-        let listener = socket::listen(address).with_context(|| {
+        let listener = csnap_transport::tcp::listen(address).with_context(|| {
             format!(
                 "cannot listen on {address}; change `peer_listen`, or stop the process that uses the address"
             )
@@ -212,7 +210,7 @@ impl Daemon {
         };
         let (_, saved) = self.forming.take().expect("it has a group");
         let named = self.named(members);
-        let (log, (cluster, _)) = (self.log.as_mut().expect("looked at above"), random()?);
+        let (log, cluster) = (self.log.as_mut().expect("looked at above"), draw());
         info!("creating a group of {} replicas", named.len());
         let base = Base::founding(ClusterId(cluster), named, Replicated::first_state());
         let saved = log.found(&saved, base).await.context("cannot create the group")?;

@@ -13,6 +13,7 @@ use std::time::SystemTime;
 use anyhow::Context;
 use csnap_proto::Descriptors;
 use csnap_storage::posix::{PosixOptions, PosixStorage};
+use csnap_transport::os::{draw, now};
 use csnap_transport::{Stream, Tls, unix};
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpListener;
@@ -27,7 +28,6 @@ use super::hello::{Hello, founders_checksum};
 use super::introduction::Introduction;
 use super::lateness::Lateness;
 use super::peers::{Peers, Seats};
-use super::socket::{self, now};
 use super::{Daemon, EVENTS_MAX, Event, greeting};
 use crate::canary::Broken;
 use crate::core::LOCKD_CONNECTIONS_MAX;
@@ -106,7 +106,7 @@ impl Daemon {
             .with_context(|| format!("cannot create {dir}"))?;
         let storage = PosixStorage::open(&config.dir, PosixOptions::default())
             .with_context(|| format!("cannot open {dir}"))?;
-        let ((fresh_id, seed), (cluster, _)) = (random()?, random()?);
+        let (fresh_id, seed, cluster) = (draw(), u64::from_le_bytes(draw()), draw());
         let options = StoreOptions { fresh_id, log_bytes: LOG_BYTES, broken: Broken::default() };
         let first = |id| match config.peers.is_empty() {
             true => Base::alone(ClusterId(cluster), id, String::new(), Replicated::first_state()),
@@ -153,14 +153,6 @@ impl Daemon {
     }
 }
 
-/// An id and a seed.
-pub(super) fn random() -> anyhow::Result<([u8; 16], u64)> {
-    let (mut id, mut seed) = ([0; 16], [0; 8]);
-    let filled = getrandom::fill(&mut id).and_then(|()| getrandom::fill(&mut seed));
-    filled.map_err(|error| anyhow::anyhow!("cannot get random bytes: {error}"))?;
-    Ok((id, u64::from_le_bytes(seed)))
-}
-
 /// Binds every address. Port 0 means a free one, and the same as the last time if it still is: agents know it.
 fn listen(config: &LockdConfig) -> anyhow::Result<Vec<TcpListener>> {
     let last = fs::read_to_string(config.dir.join(ADDRESS_FILE)).unwrap_or_default();
@@ -169,10 +161,10 @@ fn listen(config: &LockdConfig) -> anyhow::Result<Vec<TcpListener>> {
     for address in &config.listen {
         let known = last.iter().position(|known| known.ip() == address.ip());
         let known = known.map(|at| last.remove(at)).filter(|_| address.port() == 0);
-        let again = known.and_then(|known| socket::listen(known).ok());
+        let again = known.and_then(|known| csnap_transport::tcp::listen(known).ok());
         let listener = match again {
             Some(listener) => listener,
-            None => socket::listen(*address).with_context(|| {
+            None => csnap_transport::tcp::listen(*address).with_context(|| {
                 format!(
                     "cannot listen on {address}; change `listen`, or stop the process that uses the address"
                 )

@@ -12,10 +12,10 @@ const OPERATIONS: u64 = 60_000;
 
 #[test]
 fn every_broken_rule_is_noticed_by_the_model() {
-    for (canary, name) in Canary::ALL {
+    for &canary in <Canary as strum::VariantArray>::VARIANTS {
         let caught = std::panic::catch_unwind(|| random::run(OPERATIONS, 1, || Table::breaking(canary)));
-        assert!(caught.is_err(), "{name} was not noticed in {OPERATIONS} operations");
-        println!("{name}: noticed by the model");
+        assert!(caught.is_err(), "{canary:?} was not noticed in {OPERATIONS} operations");
+        println!("{canary:?}: noticed by the model");
     }
 }
 

@@ -127,7 +127,7 @@ impl Model {
             }
             LockOp::Unlock { lock, flags, value } => {
                 let Some(own) = self.own_lock(session, *lock) else { return invalid() };
-                if flags.without(Flags::FORCEUNLOCK) != Flags::NONE {
+                if flags.difference(Flags::FORCEUNLOCK) != Flags::NONE {
                     return invalid();
                 }
                 if own.wanted.is_some() && *flags == Flags::NONE {
@@ -195,7 +195,7 @@ impl Model {
     /// Whether a request may be granted in this mode now; `queued`: it waits already.
     fn may(&self, lock: &L, mode: Mode, flags: Flags, queued: bool) -> bool {
         let others = || self.others(&lock.resource, lock.id);
-        if flags.has(Flags::EXPEDITE) {
+        if flags.contains(Flags::EXPEDITE) {
             return true;
         }
         if others().any(|o| o.granted.is_some_and(|granted| !compatible(granted, mode))) {
@@ -204,9 +204,9 @@ impl Model {
         let converting = || others().filter(|o| o.is_converting());
         let waiting = || others().filter(|o| o.granted.is_none());
         if lock.granted.is_some() && !queued {
-            return !flags.has(Flags::QUECVT) || converting().count() == 0;
+            return !flags.contains(Flags::QUECVT) || converting().count() == 0;
         }
-        if flags.has(Flags::NOORDER) {
+        if flags.contains(Flags::NOORDER) {
             return true;
         }
         match (lock.granted.is_some(), queued) {
@@ -234,7 +234,7 @@ impl Model {
             lock.told = lock.told.min(kept_from);
         }
         self.places += 1;
-        let place = if flags.has(Flags::HEADQUE) { -self.places } else { self.places };
+        let place = if flags.contains(Flags::HEADQUE) { -self.places } else { self.places };
         let lock = self.lock_mut(id);
         (lock.wanted, lock.flags, lock.place) = (Some(wanted), flags, place);
     }
@@ -323,7 +323,7 @@ impl Model {
     fn never_ends(&self, lock: &L, wanted: Mode, flags: Flags, place: i64) -> bool {
         let held = lock.granted.expect("it converts");
         self.others(&lock.resource, lock.id).filter(|o| o.is_converting()).any(|o| {
-            let behind = o.place < place && !flags.has(Flags::NOORDER);
+            let behind = o.place < place && !flags.contains(Flags::NOORDER);
             let for_other = behind || !compatible(o.granted.expect("it converts"), wanted);
             for_other && !compatible(held, o.wanted.expect("it converts"))
         })
@@ -337,7 +337,7 @@ impl Model {
             }
             let here = self.locks.iter().filter(|l| l.resource == resource);
             let mut willing: Vec<L> = here.filter(|l| l.is_converting()).cloned().collect();
-            willing.retain(|l| l.flags.has(Flags::CONVDEADLK) && l.granted != Some(Mode::Nl));
+            willing.retain(|l| l.flags.contains(Flags::CONVDEADLK) && l.granted != Some(Mode::Nl));
             willing.sort_by_key(|l| l.place);
             let stuck =
                 willing.iter().find(|l| self.never_ends(l, l.wanted.expect("it waits"), l.flags, l.place));
@@ -359,5 +359,5 @@ impl Model {
 
 fn other_mode(wanted: Mode, flags: Flags) -> Option<Mode> {
     let wishes = [(Flags::ALTPR, Mode::Pr), (Flags::ALTCW, Mode::Cw)];
-    wishes.into_iter().find(|(flag, mode)| flags.has(*flag) && *mode != wanted).map(|(_, mode)| mode)
+    wishes.into_iter().find(|(flag, mode)| flags.contains(*flag) && *mode != wanted).map(|(_, mode)| mode)
 }

@@ -259,7 +259,7 @@ fn unlock_flags(dice: &mut Dice) -> Flags {
 
 /// None, one, or two at random; those that only go with one mode more often with it.
 fn flags(dice: &mut Dice, mode: Mode) -> Flags {
-    let any = |dice: &mut Dice| dice.pick(&Flags::ALL).1;
+    let any = |dice: &mut Dice| dice.pick(&Vec::from_iter(Flags::all()));
     match dice.below(8) {
         0..=3 => Flags::NONE,
         4 if mode == Mode::Nl => Flags::EXPEDITE,

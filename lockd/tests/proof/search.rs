@@ -230,7 +230,7 @@ fn describe(view: &ResourceView, order: &[u8; OWNERS], bytes: &mut [u8; 24]) {
     let converting = view.converting.iter().filter_map(|id| view.granted.iter().find(|row| row.lock == *id));
     let mut at = 4;
     for (queue, row) in converting.map(|row| (1, row)).chain(view.waiting.iter().map(|row| (2, row))) {
-        let flag = Flags::ALL.iter().position(|(_, flag)| row.flags.has(*flag)).map_or(0, |at| at + 1);
+        let flag = Flags::all().iter().position(|flag| row.flags.contains(flag)).map_or(0, |at| at + 1);
         let wanted = row.wanted.map_or(0, |mode| mode as u8 + 1);
         bytes[at..at + 4].copy_from_slice(&[
             queue,
@@ -281,13 +281,13 @@ fn check_at_rest(view: &ResourceView) -> Result<(), String> {
             let wanted = row.wanted.expect("it waits");
             let alternative = [(Flags::ALTPR, Mode::Pr), (Flags::ALTCW, Mode::Cw)];
             let alternative =
-                alternative.iter().filter(|(flag, _)| row.flags.has(*flag)).map(|(_, mode)| *mode);
+                alternative.iter().filter(|(flag, _)| row.flags.contains(*flag)).map(|(_, mode)| *mode);
             let mut modes = alternative.chain([wanted]);
             let goes = |mode: Mode| {
                 let mut others = view.granted.iter().filter(|other| other.lock != row.lock);
                 others.all(|other| compatible(other.mode.expect("granted"), mode))
             };
-            if (in_turn || row.flags.has(Flags::NOORDER)) && modes.any(goes) {
+            if (in_turn || row.flags.contains(Flags::NOORDER)) && modes.any(goes) {
                 return Err(format!("waits and could be granted: {row:?}"));
             }
         }
@@ -485,7 +485,7 @@ fn no_state_of_a_small_world_breaks_the_rules() {
 fn no_state_with_any_one_flag_breaks_the_rules() {
     let depth = depth("CSNAP_LOCK_FLAG_DEPTH", 3);
     let mut states = 0;
-    for (name, flag) in Flags::ALL.into_iter().filter(|(_, flag)| is_of_requests(*flag)) {
+    for (name, flag) in Flags::all().iter_names().filter(|(_, flag)| is_of_requests(*flag)) {
         states += report(name, depth, search(Table::default, &[Flags::NONE, with_others(flag)], depth));
     }
     println!("with every single flag: {states} states");
@@ -494,7 +494,7 @@ fn no_state_with_any_one_flag_breaks_the_rules() {
 #[test]
 fn no_state_with_all_flags_mixed_breaks_the_rules() {
     let depth = depth("CSNAP_LOCK_MIXED_DEPTH", 3);
-    let single = Flags::ALL.into_iter().map(|(_, flag)| flag).filter(|flag| is_of_requests(*flag));
+    let single = Flags::all().iter().filter(|flag| is_of_requests(*flag));
     let mut flags: Vec<Flags> = single.filter(|flag| with_others(*flag) == *flag).collect();
     flags.push(Flags::NONE);
     let found = search(Table::default, &flags, depth);

@@ -8,7 +8,6 @@ mod deposed;
 mod disk;
 mod hostile;
 mod judge;
-mod net;
 mod node;
 mod operators;
 mod plan;

@@ -49,7 +49,6 @@ pub(crate) struct Plan {
     /// Longest way of a message, microseconds.
     pub(crate) delay: u64,
     pub(crate) loss: f64,
-    pub(crate) duplicates: f64,
     /// Longest sync, microseconds.
     pub(crate) sync: u64,
     pub(crate) timing: Timing,
@@ -86,7 +85,6 @@ impl Plan {
             storm: 6_000_000,
             delay: [300, 3_000, 30_000][rng.index(3)],
             loss: if rough { 0.05 } else { 0.0 },
-            duplicates: if rough { 0.05 } else { 0.0 },
             sync: [500, 3_000, 15_000][rng.index(3)],
             timing: if rng.chance(0.3) { Timing::FAST } else { Timing::DEFAULT },
             broken,

@@ -3,10 +3,9 @@
 use csnap_lockd::replica::{Change, Input, Members, ReplicaId};
 use csnap_storage::sim::{Fault as DiskFault, FaultError, OperationKind, SimDisk};
 
-use crate::net::Seat;
 use crate::node::NODE;
 use crate::plan::Fault;
-use crate::world::{Event, Verdict, World};
+use crate::world::{Event, Seat, Verdict, World};
 
 /// An outage lasts so long at most, microseconds.
 const OUTAGE: u64 = 900_000;
@@ -30,7 +29,7 @@ impl World {
             }
             Fault::Cut => {
                 self.judge.tally.did("cuts");
-                self.net.cut(self.nodes.len(), &mut self.rng);
+                self.cut_links();
                 let lasts = self.rng.below(OUTAGE);
                 self.later(lasts, Event::Mend);
             }
@@ -168,7 +167,8 @@ impl World {
     /// Nothing goes wrong any more, and what is down comes back.
     pub(crate) fn heal(&mut self) -> Verdict {
         self.healed = true;
-        self.net.heal();
+        (self.plan.delay, self.plan.loss) = (300, 0.0);
+        self.mend_links();
         for seat in 0..self.nodes.len() {
             self.nodes[seat].disk.heal();
             self.nodes[seat].disk.set_capacity(None);

@@ -10,9 +10,10 @@ use csnap_lockd::replica::{
 use csnap_proto::Time;
 use csnap_storage::sim::Rng;
 use csnap_storage::sim::executor::run;
+use csnap_tests::net::{Net, Weather};
+use csnap_tests::sim::HostId;
 
 use crate::judge::{Judge, Machine, Tally};
-use crate::net::{Net, Seat};
 use crate::node::{NODE, Node, Process, options};
 use crate::plan::Plan;
 
@@ -52,7 +53,29 @@ pub(crate) struct World {
     proposals: u64,
 }
 
+pub(crate) type Seat = usize;
+
+fn network(plan: &Plan, now: u64) -> Net {
+    Net::new(Weather { delay: 50, jitter: plan.delay, loss: plan.loss }, Rng::new(plan.seed ^ now))
+}
+
 impl World {
+    /// Cuts one replica off, in one direction or both, or cuts random links.
+    pub(crate) fn cut_links(&mut self) {
+        self.mend_links();
+        let seats = self.nodes.len();
+        let (one, shape) = (self.rng.index(seats), self.rng.index(4));
+        for (from, to) in (0..seats).flat_map(|from| (0..seats).map(move |to| (from, to))) {
+            if [from == one || to == one, from == one, to == one, self.rng.chance(0.4)][shape] {
+                self.net.block(HostId(from), HostId(to));
+            }
+        }
+    }
+
+    pub(crate) fn mend_links(&mut self) {
+        self.net = network(&self.plan, self.now);
+    }
+
     /// # Errors
     /// What is not as it must be.
     pub(crate) fn run(plan: &Plan) -> Result<Tally, String> {
@@ -78,7 +101,7 @@ impl World {
     fn new(plan: Plan) -> Self {
         let mut rng = Rng::new(plan.seed);
         let nodes = (0..plan.seats).map(|_| Node::new(rng.next_u64())).collect();
-        let (queue, judge, net) = (BTreeMap::new(), Judge::default(), Net::default());
+        let (queue, judge, net) = (BTreeMap::new(), Judge::default(), network(&plan, 0));
         let seat_of = BTreeMap::new();
         let (now, scheduled, proposals, healed) = (1_000_000, 0, 0, false);
         Self { plan, rng, now, queue, scheduled, nodes, seat_of, net, judge, healed, proposals }
@@ -146,7 +169,7 @@ impl World {
             Event::Operate => self.operate(),
             Event::Fault => self.strike(),
             Event::Mend => {
-                self.net.mend();
+                self.mend_links();
                 Ok(())
             }
             Event::Heal => self.heal(),
@@ -305,7 +328,7 @@ impl World {
     fn send(&mut self, from: Seat, message: &PeerMessage) -> Verdict {
         self.judge.on_sent(message)?;
         let Some(to) = self.seat_of.get(&message.to).copied() else { return Ok(()) };
-        for way in self.net.ways(&self.plan, from, to, &mut self.rng) {
+        for way in self.net.datagram(HostId(from), HostId(to)) {
             self.later(way, Event::Deliver { seat: to, bytes: message.encode() });
         }
         Ok(())

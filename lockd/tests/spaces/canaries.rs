@@ -6,10 +6,10 @@ use crate::cell::{Cell, PHASES, ROWS, SITUATIONS};
 
 #[test]
 fn every_broken_rule_is_noticed_by_the_matrix() {
-    for (canary, name) in Canary::ALL {
+    for &canary in <Canary as strum::VariantArray>::VARIANTS {
         let noticed = first_failure(canary);
-        let what = noticed.unwrap_or_else(|| panic!("{name} was not noticed in any cell"));
-        println!("{name}: {what}");
+        let what = noticed.unwrap_or_else(|| panic!("{canary:?} was not noticed in any cell"));
+        println!("{canary:?}: {what}");
     }
 }
 

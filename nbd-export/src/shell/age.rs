@@ -5,16 +5,9 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use csnap_proto::Time;
-use rustix::time::{ClockId, clock_gettime};
 
 /// In the refusal of a client that may have lost writes.
 pub const LOST_WRITES: &str = "lost unflushed writes";
-
-/// The time since boot.
-#[must_use]
-pub fn now() -> Time {
-    Time(0).after(clock_gettime(ClockId::Boottime).try_into().unwrap_or_default())
-}
 
 /// Connects to an exporter on behalf of a client that has existed `since` then.
 ///

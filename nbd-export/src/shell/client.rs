@@ -7,13 +7,14 @@ use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixStream};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use csnap_proto::Time;
 use csnap_proto::binding::Parting;
 use csnap_proto::message::owner::Consumer;
 use csnap_transport::procfs::Stat;
 use csnap_transport::socket_table::unix_peer_inode;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use socket2::{Domain, SockAddr, Socket, Type};
@@ -143,7 +144,7 @@ impl Client {
 
     /// Locks the connection's state.
     pub fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(super) fn expect_reconnection(&self) {

@@ -1,10 +1,11 @@
 //! Decides who may connect, bounds the number of connections, and gives each a task.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use csnap_proto::{Caller, Descriptors};
 use csnap_transport::users::LocalPeer;
 use csnap_transport::{Complaints, Place, Stream as Socket};
+use parking_lot::Mutex;
 use rustix::net::AddressFamily;
 use rustix::process::{Resource, geteuid, getrlimit};
 use tokio::net::{TcpStream, UnixStream};
@@ -169,7 +170,7 @@ impl<X: Exports, V: Exports> Door<X, V> {
     }
 
     pub(super) fn take_parked(&self) -> Vec<(Parked, Arc<X::Export>)> {
-        std::mem::take(&mut self.parked.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.parked.lock())
     }
 
     fn spawn(&self, client: Client, connection: impl Future<Output = ()> + Send + 'static) {
@@ -243,7 +244,7 @@ impl<X: Exports, V: Exports> Door<X, V> {
         )
         .await;
         let Some((parked, export)) = paused else { return };
-        let mut all = self.parked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.parked.lock();
         // Checked under the lock: a pause that is given up clears the flag before it takes the list.
         if *self.pause.borrow() { all.push((parked, export)) } else { self.resume(parked, export) }
     }
@@ -271,7 +272,7 @@ impl<X: Exports, V: Exports> Door<X, V> {
             (Some(guard), _) => guard,
             (None, None) => return self.serve_plain((Socket::Tcp(stream), TCP), None, counted).await,
             (None, Some(why)) => {
-                if self.complaints.lock().unwrap_or_else(PoisonError::into_inner).next().1 {
+                if self.complaints.lock().next().1 {
                     warn!("connection refused: {why}");
                 }
                 return;

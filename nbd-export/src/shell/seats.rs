@@ -1,7 +1,9 @@
 //! Connections by identity: so many, and half of them at most for one certificate or user, who then cannot keep out all others.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// See the module.
 pub(super) struct Seats<Who> {
@@ -20,14 +22,9 @@ impl<Who: Ord + Clone> Seats<Who> {
         Self { most, taken: Mutex::default() }
     }
 
-    fn taken(&self) -> MutexGuard<'_, BTreeMap<Who, usize>> {
-        // What it guards is whole between any two statements.
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes one, or says why there is none.
     pub(super) fn take(self: &Arc<Self>, caller: &Who) -> Result<Seat<Who>, &'static str> {
-        let mut taken = self.taken();
+        let mut taken = self.taken.lock();
         let own = taken.get(caller).copied().unwrap_or_default();
         if taken.values().sum::<usize>() >= self.most {
             return Err("there are too many connections already");
@@ -42,7 +39,7 @@ impl<Who: Ord + Clone> Seats<Who> {
 
 impl<Who: Ord + Clone> Drop for Seat<Who> {
     fn drop(&mut self) {
-        let mut taken = self.seats.taken();
+        let mut taken = self.seats.taken.lock();
         let own = taken.get_mut(&self.caller).expect("it has this one");
         *own -= 1;
         if *own == 0 {
@@ -71,6 +68,6 @@ mod tests {
         greedy.pop();
         greedy.push(seats.take(&caller("greedy")).expect("its own"));
         drop((greedy, others));
-        assert!(seats.taken().is_empty());
+        assert!(seats.taken.lock().is_empty());
     }
 }

@@ -4,10 +4,11 @@
 
 use std::fmt::Display;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use csnap_proto::Caller;
 use csnap_transport::{Complaints, Hall, Place, Stream, Tls};
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tracing::warn;
@@ -50,7 +51,7 @@ impl<V> Guard<V> {
 
     /// Says why somebody did not come in, unless that is said all the time.
     pub(super) fn complain(&self, from: impl Display, why: impl Display) {
-        let (unsaid, says) = self.complaints.lock().unwrap_or_else(PoisonError::into_inner).next();
+        let (unsaid, says) = self.complaints.lock().next();
         if unsaid > 0 {
             warn!("{unsaid} more connections were refused in the previous second and not logged");
         }

@@ -1,9 +1,10 @@
 //! What all calls share. Each other module adds its calls to [`Driver`].
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use csnap::{Cluster, Name, Target};
+use parking_lot::Mutex;
 
 use crate::error::{Result, fail};
 
@@ -48,22 +49,18 @@ impl Driver {
     /// Refuses rather than waits, because a call that waited could run after its caller has changed its mind.
     pub(crate) fn begin<'a>(&self, names: impl IntoIterator<Item = &'a Name>) -> Result<Turn<'_>> {
         let (names, mut in_progress): (BTreeSet<_>, _) =
-            (names.into_iter().cloned().collect(), self.in_progress());
+            (names.into_iter().cloned().collect(), self.in_progress.lock());
         if let Some(name) = names.intersection(&in_progress).next() {
             fail!(Aborted, "another call for {name} is in progress; if this lasts, see csnap health");
         }
         in_progress.extend(names.iter().cloned());
         Ok(Turn(self, names))
     }
-
-    fn in_progress(&self) -> MutexGuard<'_, BTreeSet<Name>> {
-        self.in_progress.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        self.0.in_progress().retain(|name| !self.1.contains(name));
+        self.0.in_progress.lock().retain(|name| !self.1.contains(name));
     }
 }
 

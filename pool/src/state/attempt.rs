@@ -8,7 +8,6 @@
 
 use std::cell::{Cell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -29,6 +28,8 @@ pub const PAGE_READS_MAX: usize = 16;
 pub(super) type PageKey = (PageFile, u64);
 
 /// One read of a page, and its result.
+#[derive(derive_more::Debug)]
+#[debug("{key:?}")]
 pub struct PageRead {
     pub(super) key: PageKey,
     pub(super) len: usize,
@@ -43,12 +44,6 @@ impl PageRead {
         if self.result.get().is_none() {
             let _ = self.result.set((self.read)(self.key.1, self.len).await);
         }
-    }
-}
-
-impl fmt::Debug for PageRead {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.key.fmt(formatter)
     }
 }
 

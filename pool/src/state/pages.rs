@@ -9,7 +9,6 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
@@ -87,6 +86,8 @@ impl Paging {
 }
 
 /// An open file with pages.
+#[derive(derive_more::Debug)]
+#[debug("{id:?}")]
 pub(super) struct OpenFile {
     id: PageFile,
     /// There is one as soon as a checkpoint counts that refers to it.
@@ -99,12 +100,6 @@ impl OpenFile {
         paging.has_files.set(true);
         let read = read.map(OnceCell::from).unwrap_or_default();
         Rc::new(Self { id, read, paging: Rc::clone(paging) })
-    }
-}
-
-impl fmt::Debug for OpenFile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.id.fmt(f)
     }
 }
 

@@ -178,7 +178,7 @@ pub struct Restoring {
 }
 
 /// One change of the state.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 pub enum Record {
     /// The journal belongs to this pool.
     PoolInit {
@@ -597,55 +597,7 @@ impl Record {
     /// The record's name, for messages and statistics.
     #[must_use]
     pub fn name(&self) -> &'static str {
-        match self {
-            Self::PoolInit { .. } => "PoolInit",
-            Self::TermBegin { .. } => "TermBegin",
-            Self::TermDead { .. } => "TermDead",
-            Self::VolumeCreate { .. } => "VolumeCreate",
-            Self::VolumePublish { .. } => "VolumePublish",
-            Self::VolumeRename { .. } => "VolumeRename",
-            Self::VolumeDelete { .. } => "VolumeDelete",
-            Self::HeadRemoved { .. } => "HeadRemoved",
-            Self::SnapshotCreate { .. } => "SnapshotCreate",
-            Self::SnapshotRename { .. } => "SnapshotRename",
-            Self::SnapshotDelete { .. } => "SnapshotDelete",
-            Self::Superseded { .. } => "Superseded",
-            Self::Reaped { .. } => "Reaped",
-            Self::SnapshotReaped { .. } => "SnapshotReaped",
-            Self::ArenaReserve { .. } => "ArenaReserve",
-            Self::FreeBatchSealed { .. } => "FreeBatchSealed",
-            Self::FreesConfirmed { .. } => "FreesConfirmed",
-            Self::BatchReusable { .. } => "BatchReusable",
-            Self::Punched { .. } => "Punched",
-            Self::SessionOpen { .. } => "SessionOpen",
-            Self::SessionEnd { .. } => "SessionEnd",
-            Self::Result { .. } => "Result",
-            Self::VolumeResize { .. } => "VolumeResize",
-            Self::VolumeRestore { .. } => "VolumeRestore",
-            Self::VolumeThin { .. } => "VolumeThin",
-            Self::Raised { .. } => "Raised",
-            Self::LayerPunched { .. } => "LayerPunched",
-            Self::LayerRemoved { .. } => "LayerRemoved",
-            Self::VolumeFlattened { .. } => "VolumeFlattened",
-            Self::SnapshotPriority { .. } => "SnapshotPriority",
-            Self::SnapshotDoom { .. } => "SnapshotDoom",
-            Self::VolumeDoom { .. } => "VolumeDoom",
-            Self::SnapshotHash { .. } => "SnapshotHash",
-            Self::VolumeRollback { .. } => "VolumeRollback",
-            Self::Recounted { .. } => "Recounted",
-            Self::ArenaSummed { .. } => "ArenaSummed",
-            Self::LayerSummed { .. } => "LayerSummed",
-            Self::Moved { .. } => "Moved",
-            Self::ArenaRemoved { .. } => "ArenaRemoved",
-            Self::HolesFound { .. } => "HolesFound",
-            Self::InheritanceTaken { .. } => "InheritanceTaken",
-            Self::VolumeReadopt { .. } => "VolumeReadopt",
-            Self::Policy(_) => "Policy",
-            Self::SessionInherited { .. } => "SessionInherited",
-            Self::MergeBegun(_) => "MergeBegun",
-            Self::MergeSwitched(_) => "MergeSwitched",
-            Self::MergeRecalled { .. } => "MergeRecalled",
-        }
+        self.into()
     }
 }
 

@@ -1,8 +1,7 @@
-//! Deliberate breaks of the rules of terms, each of which the crash exploration must catch. They exist only under the
-//! cargo feature `canary`, which no release build has; without it [`Canaries`] is empty and every question is `false`.
+//! The safety rules of terms that a test can break. The crash exploration must catch each.
 
 /// A rule to break.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::VariantArray)]
 pub enum Canary {
     /// Answer before the journal is synced.
     AcknowledgeBeforeSync,
@@ -38,61 +37,5 @@ pub enum Canary {
     FailedReadAsEnd,
 }
 
-impl Canary {
-    /// All of them, with the names by which they are chosen.
-    pub const ALL: [(Self, &'static str); 16] = [
-        (Self::AcknowledgeBeforeSync, "acknowledge-before-sync"),
-        (Self::ActWithoutGate, "act-without-gate"),
-        (Self::GateBeforeSync, "gate-before-sync"),
-        (Self::SealBeforeGate, "seal-before-gate"),
-        (Self::TwoSuccessors, "two-successors"),
-        (Self::StartAnywhere, "start-anywhere"),
-        (Self::PassHigherTerm, "pass-higher-term"),
-        (Self::CorruptAsTorn, "corrupt-as-torn"),
-        (Self::TrustTheCache, "trust-the-cache"),
-        (Self::OpenDirectoryLate, "open-directory-late"),
-        (Self::LeaveNoRoom, "leave-no-room"),
-        (Self::PassTheReach, "pass-the-reach"),
-        (Self::ShrinkWhatIsLinked, "shrink-what-is-linked"),
-        (Self::KeepOldPages, "keep-old-pages"),
-        (Self::TrustTheLookup, "trust-the-lookup"),
-        (Self::FailedReadAsEnd, "failed-read-as-end"),
-    ];
-
-    /// The rule of that name.
-    #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.iter().find(|(_, known)| *known == name).map(|(canary, _)| *canary)
-    }
-}
-
-/// The rules that this process breaks: none, outside tests.
-#[derive(Clone, Debug, Default)]
-pub struct Canaries {
-    #[cfg(feature = "canary")]
-    broken: std::collections::BTreeSet<Canary>,
-}
-
-impl Canaries {
-    /// Breaks these.
-    #[cfg(feature = "canary")]
-    #[must_use]
-    pub fn breaking(broken: impl IntoIterator<Item = Canary>) -> Self {
-        Self { broken: broken.into_iter().collect() }
-    }
-
-    /// Whether to break this one.
-    #[cfg(feature = "canary")]
-    #[must_use]
-    pub fn breaks(&self, canary: Canary) -> bool {
-        self.broken.contains(&canary)
-    }
-
-    /// Whether to break this one: never.
-    #[cfg(not(feature = "canary"))]
-    #[must_use]
-    #[allow(clippy::unused_self, reason = "the same call with and without the feature")]
-    pub const fn breaks(&self, _canary: Canary) -> bool {
-        false
-    }
-}
+/// The one rule that is broken: none, outside tests.
+pub type Canaries = csnap_proto::canary::Broken<Canary>;

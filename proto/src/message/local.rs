@@ -72,14 +72,14 @@ pub enum WishKind {
         /// Its priority, or [`PRIORITY_AUTO`].
         priority: u32,
     },
-    /// To `node`'s agent: replace your exporter. An older agent cannot read a description with this in it.
+    /// To `node`'s agent: replace your exporter.
     RestartExporter {
         /// Which node.
         node: Name,
     },
 }
 
-/// In place of a priority: the configured one, lowered while the node is overloaded. An older agent would take it for a number.
+/// In place of a priority: the configured one, lowered while the node is overloaded.
 pub const PRIORITY_AUTO: u32 = u32::MAX;
 
 /// What an agent publishes of its node to the others, in postcard, as its lockd member description.
@@ -242,17 +242,16 @@ pub enum ToAgent {
 
 /// Why a running exporter does not serve its guests. An agent publishes it behind its [`NodeDetails`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum ExporterTrouble {
     /// It does not answer its agent.
     Unresponsive,
-    /// It was fenced, and has not exited.
-    Fenced,
+    /// Keeps the numbers of the later variants. A fenced exporter exits, so no agent has this to report.
+    Retired,
     /// A request to this export has waited for too long.
     RequestHangs(Target),
 }
 
-/// What an agent publishes behind its [`NodeFeatures`]. That of an older agent reads as the default.
+/// What an agent publishes behind its [`NodeFeatures`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeDetails {
     /// The version of the agent's binary.
@@ -285,7 +284,7 @@ pub struct AgentDetails {
     pub lease_renewed_at: Option<u64>,
 }
 
-/// What the binaries of a node understand. An agent publishes it behind its [`NodeInfo`], where older agents ignore it.
+/// What the binaries of a node understand. An agent publishes it behind its [`NodeInfo`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFeatures {
     /// The agent, and the servers that it starts.

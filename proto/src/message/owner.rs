@@ -9,7 +9,6 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::label::ObjectId;
-use super::operate::Refusal;
 use crate::{Generation, GuestId, InstanceId, Name, Target, VolumeId};
 
 /// Most owners of one volume or snapshot. Their list must fit in one journal record.
@@ -313,15 +312,4 @@ pub enum Obstacle {
     Owned,
     /// A tool has it attached.
     Attached,
-}
-
-impl Obstacle {
-    /// For a connection that gets no typed obstacles, because its server may be of an older release.
-    #[must_use]
-    pub fn from_text_of(refusal: &Refusal) -> Option<Self> {
-        if refusal.is_for_fencing() {
-            return Some(Self::Fencing);
-        }
-        refusal.is_for_shared_use().then_some(Self::SharedUse)
-    }
 }

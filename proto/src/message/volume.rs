@@ -244,7 +244,7 @@ pub struct Forget {
 }
 
 /// Client or operator to server.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 pub enum ToServer {
     /// Who I am. First on every connection, and only there.
     Identify(Identify),
@@ -347,7 +347,7 @@ pub enum ToServer {
 }
 
 /// Server to client or operator.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 pub enum FromServer {
     /// Answer to [`ToServer::Identify`].
     IdentifyOk(IdentifyOk),
@@ -515,28 +515,7 @@ impl ToServer {
     /// The message's name in docs/internals/protocol.md.
     #[must_use]
     pub fn name(&self) -> &'static str {
-        match self {
-            Self::Identify(_) => "Identify",
-            Self::QueryWrite { .. } => "QueryWrite",
-            Self::QuerySnapshotRead { .. } => "QuerySnapshotRead",
-            Self::FinishSnapshotRead { .. } => "FinishSnapshotRead",
-            Self::SnapshotAdviceOk { .. } => "SnapshotAdviceOk",
-            Self::Renew { .. } => "Renew",
-            Self::Release => "Release",
-            Self::Operate { .. } => "Operate",
-            Self::QueryMap { .. } => "QueryMap",
-            Self::Commit { .. } => "Commit",
-            Self::EndSnapshotRead { .. } => "EndSnapshotRead",
-            Self::UploadReadLock { .. } => "UploadReadLock",
-            Self::UploadDone => "UploadDone",
-            Self::Claim(..) => "Claim",
-            Self::Unclaim(_) => "Unclaim",
-            Self::Reclaim(_) => "Reclaim",
-            Self::Presyncing { .. } => "Presyncing",
-            Self::Presynced { .. } => "Presynced",
-            Self::MergeFollowed(_) => "MergeFollowed",
-            Self::QueryUnmapped { .. } => "QueryUnmapped",
-        }
+        self.into()
     }
 
     /// Whether the peer waits for an answer, so that it counts as a request that has none yet.
@@ -562,31 +541,11 @@ impl FromServer {
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
-            Self::IdentifyOk(_) => "IdentifyOk",
-            Self::WriteOk { .. } => "WriteOk",
             Self::SnapshotRead { extents, .. } => {
                 let origin = extents.iter().any(|e| e.place == Place::Origin);
                 if origin { "SnapshotReadOriginOk" } else { "SnapshotReadOk" }
             }
-            Self::FinishSnapshotReadOk { .. } => "FinishSnapshotReadOk",
-            Self::Retry { .. } => "Retry",
-            Self::SnapshotAdvice { .. } => "SnapshotAdvice",
-            Self::Resume { .. } => "Resume",
-            Self::Renewed { .. } => "Renewed",
-            Self::Released => "Released",
-            Self::Operated(_) => "Operated",
-            Self::Refused(_) => "Refused",
-            Self::SnapshotGone => "SnapshotGone",
-            Self::Map { .. } => "Map",
-            Self::Committed => "Committed",
-            Self::RollbackAdvice { .. } => "RollbackAdvice",
-            Self::Wanted => "Wanted",
-            Self::Limit(_) => "Limit",
-            Self::Obstacle(_) => "Obstacle",
-            Self::Claimed(_) => "Claimed",
-            Self::Recall(_) => "Recall",
-            Self::Merged(_) => "Merged",
-            Self::AnswersUnmapped => "AnswersUnmapped",
+            other => other.into(),
         }
     }
 }

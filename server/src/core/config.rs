@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+pub use csnap_control::node::OnFull;
 use csnap_proto::Name;
 
 use super::canary::Broken;
@@ -11,17 +12,6 @@ const LOW_BYTES: u64 = 1 << 30;
 
 /// The default of [`Config::reap_slice_versions`]: about a millisecond of work, and a record of about 20 KiB.
 const REAP_SLICE_VERSIONS: usize = 2048;
-
-/// What the server does when the pool is full.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum OnFull {
-    /// Writes fail with ENOSPC.
-    #[default]
-    Enospc,
-    /// Snapshots are deleted one at a time, the least important first, until the write finds space. That also happens below
-    /// [`Config::low_bytes`], because a client that writes new space does not ask the server.
-    DropSnapshots,
-}
 
 /// The core's settings.
 #[derive(Clone, Debug)]

@@ -1,44 +1,28 @@
 //! What a server authenticates its clients with, and which origins it adopts.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use csnap_control::node::NodeConfig;
+use csnap_proto::Term;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
-use csnap_proto::{Name, Term};
 use csnap_storage::posix::directory;
 use csnap_storage::{BLOCK_BYTES, Storage, StorageError};
+use csnap_transport::Tls;
 use csnap_transport::handshake::{Credentials, PoolSecret, SECRET_FILE};
-use csnap_transport::{Tls, TlsConfig};
 
-use super::FenceAgent;
 use crate::sidefile::{self, Draft};
 use crate::term::{Pool, names};
 
-/// The settings of a server that concern access.
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct ServerAccess {
-    /// The node's certificate. Without it, clients prove that they know the pool's secret.
-    pub tls: Option<TlsConfig>,
-    /// If set, only files and devices below these directories can be adopted.
-    pub origin_dirs: Option<Vec<PathBuf>>,
-    /// How to power lost nodes off, where the storage cannot fence them.
-    pub fence_agents: BTreeMap<Name, FenceAgent>,
-    /// If set, a pool with another id is refused.
-    pub pool_id: Option<String>,
-}
-
 /// Loads the credentials while the server stands by. `None` if the pool has no secret yet.
 pub(super) async fn credentials<S: Storage>(
-    access: &ServerAccess,
+    config: &NodeConfig,
     pool: &Pool<S>,
-    dir: &Path,
 ) -> anyhow::Result<Option<Credentials>> {
-    if let Some(tls) = &access.tls {
+    if let Some(tls) = &config.tls {
         return Ok(Some(Credentials::Tls(Tls::load(tls).map_err(anyhow::Error::msg)?)));
     }
-    hide_secret(dir.to_owned());
+    hide_secret(config.pool.clone());
     read_secret(&pool.storage).await
 }
 
@@ -58,8 +42,7 @@ pub(super) async fn create_secret<S: Storage>(pool: &Pool<S>, term: Term) -> any
     if let Some(credentials) = read_secret(storage).await? {
         return Ok(credentials);
     }
-    let mut content = vec![0; BLOCK_BYTES];
-    getrandom::fill(&mut content).map_err(|error| anyhow::anyhow!("cannot get random bytes: {error}"))?;
+    let content = csnap_transport::os::draw::<BLOCK_BYTES>().to_vec();
     let created = async {
         let root = storage.open_dir(names::ROOT).await?;
         Draft::begin(storage, SECRET_FILE, term).await?.create(content).await?;

@@ -16,9 +16,8 @@ use csnap_proto::limits::{FRAME_BYTES_MAX, REQUESTS_PER_CONNECTION_MAX};
 use csnap_proto::message::volume::{FromServer, ToServer};
 use csnap_transport::handshake::{self, Credentials};
 use csnap_transport::{ReadHalf, Unreached, WriteHalf, frames};
-use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::task::{JoinHandle, spawn_local};
 
@@ -31,16 +30,6 @@ const BACKLOG_BYTES_MAX: usize = 8 * FRAME_BYTES_MAX;
 
 /// How long sent data may stay unacknowledged before the kernel gives a peer up. Its sessions survive that.
 const USER_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Binds the listener. Another server of this node may have had the port a moment ago.
-pub(super) fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    socket.set_reuse_address(true)?;
-    socket.set_nonblocking(true)?;
-    socket.bind(&address.into())?;
-    socket.listen(1024)?;
-    TcpListener::from_std(socket.into())
-}
 
 /// One connection, as the serving loop holds it. Dropping it closes the socket.
 pub(super) struct Connection {

@@ -8,13 +8,11 @@ use std::path::Path;
 use std::rc::Rc;
 
 use anyhow::Context;
-use bytes::BytesMut;
-use csnap_proto::frame::{FrameDecoder, encode};
+use csnap_proto::frame::FrameDecoder;
 use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::message::volume::NO_TERM;
 use csnap_proto::{Frame, RequestId, Term};
 use csnap_transport::frames;
-use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
@@ -70,9 +68,8 @@ pub(super) async fn connect(
         format!("cannot reach the agent at {}; servers are started by agents", socket.display())
     })?;
     // Before anything else, also before the report of a failure.
-    let (mut hello, message) = (BytesMut::new(), ToAgent::ServerHello { tcp: address.to_string() });
-    encode(&Frame { id: RequestId(0), term: NO_TERM, message }, &mut hello);
-    stream.write_all(&hello).await?;
+    let message = ToAgent::ServerHello { tcp: address.to_string() };
+    frames::send(&mut stream, &Frame { id: RequestId(0), term: NO_TERM, message }).await?;
     let reporter = Reporter::new(stream.as_fd().try_clone_to_owned()?.into());
     let (read, write) = stream.into_split();
     let (news, news_out) = mpsc::unbounded_channel();
@@ -84,10 +81,8 @@ pub(super) async fn connect(
 }
 
 async fn speak(mut socket: OwnedWriteHalf, mut news: mpsc::UnboundedReceiver<ToAgent>) {
-    let mut bytes = BytesMut::new();
     while let Some(message) = news.recv().await {
-        encode(&Frame { id: RequestId(0), term: NO_TERM, message }, &mut bytes);
-        if socket.write_all_buf(&mut bytes).await.is_err() {
+        if frames::send(&mut socket, &Frame { id: RequestId(0), term: NO_TERM, message }).await.is_err() {
             return;
         }
     }

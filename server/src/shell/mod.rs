@@ -17,24 +17,22 @@ mod serve;
 mod standby;
 mod upkeep;
 
-use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context;
+use csnap_control::node::NodeConfig;
 pub use csnap_pool::{open_any_pool, open_pool_at};
-use csnap_proto::{Name, Time, WallMillis};
 use csnap_storage::pool::{Location, PoolStorage};
 use csnap_storage::posix::Backend;
+use csnap_transport::os::{now, wall};
 use futures_util::future::LocalBoxFuture;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
-pub use self::access::ServerAccess;
 use self::link::{Link, Order};
 pub use self::power::FenceAgent;
-use crate::core::{Config as CoreConfig, OnFull};
+use crate::core::Config as CoreConfig;
 use crate::migrate;
 use crate::replay::StateReplay;
 use crate::state::MapMemory;
@@ -43,45 +41,21 @@ use crate::term::{Corrupt, Pool, PoolError, TermError, open_pool};
 /// Between attempts to probe a pool that is too full for it.
 const PROBE_AGAIN: Duration = Duration::from_secs(2);
 
-/// What a server is started with.
-#[derive(Clone, Debug)]
-pub struct ServerConfig {
-    /// Its node: for people, and what its term is recorded with.
-    pub node: Name,
-    /// The pool's directory, or its address.
-    pub pool: PathBuf,
-    /// Its agent's socket.
-    pub agent_sock: PathBuf,
-    /// Where clients connect; port 0 takes a free one.
-    pub listen: SocketAddr,
-    /// How files are read and written.
-    pub backend: Backend,
-    /// A client that is silent for so long is counted absent.
-    pub client_lease: Duration,
-    /// How long a snapshot create waits for the writer to drain.
-    pub drain_timeout: Duration,
-    /// What happens where there is no space.
-    pub on_full: OnFull,
-    /// Free space of the pool below which people are told, and snapshots may go, bytes.
-    pub low_bytes: u64,
-    /// What may be in memory of the pool's maps, bytes.
-    pub map_cache_bytes: u64,
-}
-
 /// Runs until the server is drained, deposed or told to stop, or its agent is gone. It fails if the storage fails, the pool cannot be
-/// used, or the agent cannot be reached.
+/// used or has another id than `pool_id`, or the agent cannot be reached.
 ///
 /// The future is boxed so that it is compiled here, with this crate's optimisation, and not in the crate that awaits it.
 #[must_use]
 pub fn run(
-    config: ServerConfig,
-    access: ServerAccess,
+    config: NodeConfig,
+    backend: Backend,
+    pool_id: Option<String>,
     shutdown: LocalBoxFuture<'static, ()>,
 ) -> LocalBoxFuture<'static, anyhow::Result<()>> {
     Box::pin(async move {
         let serve = async {
             tokio::select! {
-                result = serve_node(&config, &access) => result,
+                result = serve_node(&config, backend, pool_id) => result,
                 () = shutdown => Ok(()),
             }
         };
@@ -89,24 +63,23 @@ pub fn run(
     })
 }
 
-async fn serve_node(config: &ServerConfig, access: &ServerAccess) -> anyhow::Result<()> {
-    let listener = connection::listen(config.listen);
+async fn serve_node(config: &NodeConfig, backend: Backend, pool_id: Option<String>) -> anyhow::Result<()> {
+    let listener = csnap_transport::tcp::listen(config.server_listen);
     // The agent is told also of a failure to listen, so that `csnap status` shows it.
-    let address = listener.as_ref().map_or(Ok(config.listen), TcpListener::local_addr)?;
+    let address = listener.as_ref().map_or(Ok(config.server_listen), TcpListener::local_addr)?;
     let (link, orders, reporter) = link::connect(&config.agent_sock, address).await?;
     let served = async {
-        let listener =
-            listener.with_context(|| format!("cannot listen on {}; change server_listen", config.listen))?;
-        let pool = open_when_created(config).await;
+        let listener = listener
+            .with_context(|| format!("cannot listen on {}; change server_listen", config.server_listen))?;
+        let pool = open_when_created(config, backend).await;
         let pool = pool.with_context(|| format!("cannot open the pool {}", config.pool.display()))?;
         // A standby keeps this directory open, even if the right file system is mounted over it later.
         anyhow::ensure!(
-            access.pool_id.as_ref().is_none_or(|id| *id == pool.id().to_string()),
+            pool_id.is_none_or(|id| id == pool.id().to_string()),
             "{} holds another pool than the cluster's; mount the right file system",
             config.pool.display()
         );
-        let Err(error) = Box::pin(serve_pool(config, access, pool.clone(), listener, link, orders)).await
-        else {
+        let Err(error) = Box::pin(serve_pool(config, pool.clone(), listener, link, orders)).await else {
             return Ok(());
         };
         // The records of a feature that was enabled since the pool was opened look like corruption.
@@ -120,14 +93,13 @@ async fn serve_node(config: &ServerConfig, access: &ServerAccess) -> anyhow::Res
 }
 
 async fn serve_pool(
-    config: &ServerConfig,
-    access: &ServerAccess,
+    config: &NodeConfig,
     pool: Pool<PoolStorage>,
     listener: TcpListener,
     mut link: Link,
     orders: mpsc::UnboundedReceiver<Order>,
 ) -> anyhow::Result<()> {
-    let credentials = access::credentials(access, &pool, &config.pool).await?;
+    let credentials = access::credentials(config, &pool).await?;
     if let Err(error) = pool.storage.probe().await {
         tracing::warn!(%error, "cannot probe the pool's file system yet");
         let storage = pool.storage.clone();
@@ -150,14 +122,12 @@ async fn serve_pool(
         listener,
         credentials,
         path: config.pool.to_string_lossy().into_owned(),
-        access: Rc::new(access.clone()),
-        agent_sock: config.agent_sock.as_path().into(),
+        node: Rc::new(config.clone()),
     };
     let core = CoreConfig {
-        client_lease: config.client_lease,
-        drain_timeout: config.drain_timeout,
+        client_lease: Duration::from_millis(config.client_lease_ms),
         on_full: config.on_full,
-        low_bytes: config.low_bytes,
+        low_bytes: config.full_below_bytes,
         #[cfg(feature = "canary")]
         broken: flaw_from_environment(),
         ..CoreConfig::of(config.node.clone())
@@ -166,31 +136,17 @@ async fn serve_pool(
 }
 
 /// In a new replicated cluster the servers start first, and the pool is created as soon as the stores have met.
-async fn open_when_created(config: &ServerConfig) -> Result<Pool<PoolStorage>, PoolError> {
+async fn open_when_created(config: &NodeConfig, backend: Backend) -> Result<Pool<PoolStorage>, PoolError> {
     const PAUSE: Duration = Duration::from_millis(200);
     const PAUSES: usize = 150;
     let pauses = if matches!(Location::of(&config.pool), Ok(Location::Replicated(_))) { PAUSES } else { 0 };
     for _ in 0..pauses {
-        match open_any_pool(&config.pool, config.backend).await {
+        match open_any_pool(&config.pool, backend).await {
             Err(PoolError::NotAPool | PoolError::HalfMade) => tokio::time::sleep(PAUSE).await,
             opened => return opened,
         }
     }
-    open_any_pool(&config.pool, config.backend).await
-}
-
-/// The machine's monotonic clock, which also counts while it is suspended.
-fn now() -> Time {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    let seconds = u64::try_from(time.tv_sec).expect("the machine booted in the past");
-    Time(seconds * 1_000_000 + u64::try_from(time.tv_nsec).expect("within a second") / 1000)
-}
-
-/// Wall time, for people.
-fn wall() -> WallMillis {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
-    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
-    WallMillis(seconds * 1000 + u64::try_from(time.tv_nsec).unwrap_or(0) / 1_000_000)
+    open_any_pool(&config.pool, backend).await
 }
 
 /// Lets the nemesis break a rule in a real server.

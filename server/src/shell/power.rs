@@ -9,6 +9,7 @@ use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use csnap_control::node::FenceConfig;
 use csnap_proto::frame::FrameDecoder;
 use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::{Frame, RequestId, Term};
@@ -64,6 +65,11 @@ struct Action {
 }
 
 impl FenceAgent {
+    pub(super) fn of(config: &FenceConfig) -> Self {
+        let parameters = config.parameters.iter().map(|(name, value)| (name.clone(), value.to_string()));
+        Self { program: config.agent.clone(), parameters: parameters.collect() }
+    }
+
     /// Whether this host has the program.
     #[must_use]
     pub fn is_installed(program: &Path) -> bool {

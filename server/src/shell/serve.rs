@@ -3,9 +3,9 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::rc::Rc;
 
+use csnap_control::node::NodeConfig;
 use csnap_proto::limits::CONNECTIONS_MAX;
 use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
@@ -28,7 +28,7 @@ use super::link::{Link, Order};
 use super::upkeep::{
     PIECE_PAUSE, announce, collect_garbage, first_checkpoint_after, keep_segments, rest, write_checkpoint,
 };
-use super::{ServerAccess, access, now, power, wall};
+use super::{FenceAgent, access, now, power, wall};
 use crate::copy::FILES_KEPT_OPEN_MAX;
 use crate::core::{CloseReason, Config, ConnId, Exit, Input, Output, ServerCore, Task, TaskDone};
 use crate::replay::StateReplay;
@@ -53,8 +53,7 @@ pub(super) struct Site {
     pub(super) credentials: Credentials,
     /// The pool's path on this node.
     pub(super) path: String,
-    pub(super) access: Rc<ServerAccess>,
-    pub(super) agent_sock: Rc<Path>,
+    pub(super) node: Rc<NodeConfig>,
 }
 
 /// Serves until deposed or drained.
@@ -72,7 +71,7 @@ pub(super) async fn serve<S: Storage>(
     let mut core = ServerCore::new(term, config, state, now(), wall());
 
     core.enable_merging();
-    core.set_fence_agents(site.access.fence_agents.keys().cloned().collect());
+    core.set_fence_agents(site.node.fence.keys().cloned().collect());
     let descriptors = Descriptors::new(getrlimit(Resource::Nofile).current);
     let kept_open = descriptors.kept_open(FILES_KEPT_OPEN_MAX);
     let pause = Rc::new(|| Box::pin(sleep(PIECE_PAUSE)) as LocalBoxFuture<'static, ()>);
@@ -146,8 +145,7 @@ struct Server<S: Storage> {
     cataloguer: Rc<Cataloguer<S>>,
     bench: Workbench<S>,
     credentials: Credentials,
-    access: Rc<ServerAccess>,
-    agent_sock: Rc<Path>,
+    node: Rc<NodeConfig>,
     /// The journal has grown since standbys were last told.
     has_news: Rc<Notify>,
     /// What commits wait for.
@@ -195,8 +193,7 @@ impl<S: Storage> Server<S> {
             core,
             bench,
             credentials: site.credentials.clone(),
-            access: site.access.clone(),
-            agent_sock: site.agent_sock.clone(),
+            node: site.node.clone(),
             has_news: Rc::default(),
             answers,
             connections,
@@ -368,15 +365,14 @@ impl<S: Storage> Server<S> {
                     if commits {
                         answers.borrow_mut().begin(now());
                     }
-                    let (cataloguer, access, agent) =
-                        (self.cataloguer.clone(), self.access.clone(), self.agent_sock.clone());
+                    let (cataloguer, config) = (self.cataloguer.clone(), self.node.clone());
                     let marker =
                         matches!(output, Output::Append { .. }).then(|| cataloguer.marker_due()).flatten();
                     spawn_local(async move {
                         if let Some(generation) = marker {
                             cataloguer.mark(generation).await;
                         }
-                        let result = carry_out(&bench, output, &access, &agent).await.transpose();
+                        let result = carry_out(&bench, output, &config).await.transpose();
                         if commits {
                             answers.borrow_mut().end(now());
                         }
@@ -396,16 +392,15 @@ impl<S: Storage> Server<S> {
 async fn carry_out<S: Storage>(
     bench: &Workbench<S>,
     output: Output,
-    access: &ServerAccess,
-    agent: &Path,
+    config: &NodeConfig,
 ) -> Result<Option<Done>, Fatal> {
     let Output::Start { task, what } = &output else { return bench.carry_out(output).await };
     let done = match what {
-        Task::Adopt(adopt) => access::check_origin(adopt.path.clone(), access.origin_dirs.clone())
+        Task::Adopt(adopt) => access::check_origin(adopt.path.clone(), config.origin_dirs.clone())
             .await
             .err()
             .map(TaskDone::Failed),
-        Task::PowerOff { node } => Some(power_off(bench, node, access, agent).await?),
+        Task::PowerOff { node } => Some(power_off(bench, node, config).await?),
         // A deposed server takes the clients that have moved to its successor for lost.
         Task::Fence { fate: Fate::Lost, .. } if !bench.journal().gate_open().await? => {
             Some(TaskDone::Failed(Refusal::new(RefusalKind::Busy, "another server has taken over")))
@@ -429,13 +424,12 @@ async fn carry_out<S: Storage>(
 async fn power_off<S: Storage>(
     bench: &Workbench<S>,
     node: &Name,
-    access: &ServerAccess,
-    agent: &Path,
+    config: &NodeConfig,
 ) -> Result<TaskDone, Fatal> {
-    let result = match power::confirm_quorum(agent).await {
+    let result = match power::confirm_quorum(&config.agent_sock).await {
         Ok(()) if bench.journal().gate_open().await? => {
             tracing::warn!(%node, "powering a lost node off");
-            access.fence_agents[node].power_off().await
+            FenceAgent::of(&config.fence[node]).power_off().await
         }
         Ok(()) => Err(anyhow::anyhow!("another server has taken over")),
         Err(error) => Err(error),

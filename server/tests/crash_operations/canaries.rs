@@ -63,7 +63,7 @@ fn are_noticed(history: fn(u64) -> Vec<Step>, rules: &[Canary]) {
 #[test]
 fn a_frozen_server_that_breaks_a_rule_is_noticed() {
     for rule in [TermCanary::ActWithoutGate, TermCanary::GateBeforeSync] {
-        let broken = Broken { term: Canaries::breaking([rule]), ..Broken::default() };
+        let broken = Broken { term: Canaries::rule(rule), ..Broken::default() };
         let noticed = (0..).find_map(|operations| match freeze_after(in_place(0), operations, &broken) {
             Ok(true) => None,
             Ok(false) => Some(None),

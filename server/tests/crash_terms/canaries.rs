@@ -13,7 +13,7 @@ use crate::world::{Options, explore};
 const SEEDS: u64 = 200;
 
 fn first_violation(canary: Canary) -> Option<(u64, String)> {
-    let canaries = Canaries::breaking([canary]);
+    let canaries = Canaries::rule(canary);
     let told = match canary {
         Canary::CorruptAsTorn | Canary::PassTheReach => refuses_what_is_rotten(&canaries),
         Canary::OpenDirectoryLate => names_what_is_durable(&canaries),
@@ -34,10 +34,10 @@ fn first_violation(canary: Canary) -> Option<(u64, String)> {
 #[test]
 fn every_broken_rule_is_noticed() {
     let mut missed = Vec::new();
-    for (canary, name) in Canary::ALL {
+    for &canary in <Canary as strum::VariantArray>::VARIANTS {
         match first_violation(canary) {
-            Some((seed, violation)) => println!("{name}: seed {seed}: {violation}"),
-            None => missed.push(name),
+            Some((seed, violation)) => println!("{canary:?}: seed {seed}: {violation}"),
+            None => missed.push(canary),
         }
     }
     assert!(missed.is_empty(), "not noticed within {SEEDS} worlds: {missed:?}");

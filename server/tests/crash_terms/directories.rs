@@ -14,7 +14,7 @@ use crate::world::{new_pool, recover};
 /// Term 1 has a checkpoint written, when the taker of term 2 fails to sync the directory in which it lies. Whether term 1
 /// goes on or not: what it acknowledged is there after a power cut.
 pub(crate) fn names_what_is_durable(canaries: &Canaries) -> Result<(), String> {
-    let (disk, shared) = (new_pool(1), Shared { canaries: canaries.clone(), ..Shared::default() });
+    let (disk, shared) = (new_pool(1), Shared { canaries: *canaries, ..Shared::default() });
     let served = run(async {
         let pool = open(&disk.storage(SimNode(1)), canaries).await;
         let taken = take_over(&pool, Term(1), Follower::new(&pool, Log::default()), || Time(0)).await?;

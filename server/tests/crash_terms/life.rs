@@ -49,13 +49,13 @@ impl Shared {
 /// Opens the pool as every process does.
 pub(crate) async fn open<S: Storage>(storage: &S, canaries: &Canaries) -> Pool<S> {
     let mut pool = open_pool(storage).await.expect("the pool was made before anybody started");
-    pool.canaries = canaries.clone();
+    pool.canaries = *canaries;
     pool
 }
 
 pub(crate) async fn live<S: Storage>(storage: S, shared: Shared, plan: Plan) {
     let Ok(mut pool) = open_pool(&storage).await else { return };
-    pool.canaries = shared.canaries.clone();
+    pool.canaries = shared.canaries;
     let mut follower = Follower::new(&pool, Log::default());
     for _ in 0..plan.follows {
         match follower.advance().await {

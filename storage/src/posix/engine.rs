@@ -1,6 +1,5 @@
 //! How operations reach the kernel: an [`Engine`] that storages share, and the [`Queue`] of each storage.
 
-use std::fmt;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
@@ -17,7 +16,8 @@ use crate::errno::storage_error;
 const FINAL_READ_THREADS: usize = 16;
 
 /// The io_uring of one thread, if there is one. All storages that are opened on an engine submit their operations together.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Engine {{ has_ring: {}, .. }}", ring.is_some())]
 pub struct Engine {
     ring: Option<Arc<Ring>>,
     backend: Backend,
@@ -43,12 +43,6 @@ impl Engine {
     /// Whether the ring is to be used on a file system that `has_server`, or has none. See [`Backend::Auto`].
     pub(super) fn uses_ring(&self, has_server: bool) -> bool {
         self.ring.is_some() && (self.backend == Backend::Uring || !has_server)
-    }
-}
-
-impl fmt::Debug for Engine {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Engine").field("has_ring", &self.ring.is_some()).finish_non_exhaustive()
     }
 }
 

@@ -3,9 +3,10 @@
 use std::ffi::CString;
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
+use parking_lot::Mutex;
 use rustix::fs::{self, FallocateFlags, FlockOperation, Mode, OFlags};
 use rustix::io::{Errno, retry_on_intr};
 
@@ -78,13 +79,9 @@ impl PosixStorage {
         let direct = self.mode.direct;
         let probe = move |root: &OwnedFd| probe::capabilities(root, direct).map_err(|error| errno_of(&error));
         let probed = self.blocking("", "probe", probe).await;
-        let mut known = self.known();
+        let mut known = self.capabilities.lock();
         *known = probed.clone().unwrap_or(Capabilities { punch: known.punch, ..Capabilities::UNVERIFIED });
         probed.map(drop)
-    }
-
-    fn known(&self) -> MutexGuard<'_, Capabilities> {
-        self.capabilities.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A path below the root, ready to be looked up.
@@ -206,7 +203,7 @@ impl Storage for PosixStorage {
     type Dir = PosixDir;
 
     fn capabilities(&self) -> Capabilities {
-        *self.known()
+        *self.capabilities.lock()
     }
 
     async fn open(&self, path: &str, access: Access) -> Result<PosixFile> {
@@ -387,7 +384,7 @@ impl Storage for PosixStorage {
         };
         if !file.blocking("punch hole", punch).await? {
             // The pool was too full to be probed.
-            self.known().punch = false;
+            self.capabilities.lock().punch = false;
         }
         Ok(())
     }

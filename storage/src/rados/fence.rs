@@ -1,13 +1,13 @@
 //! Fencing by Ceph's blocklist. The object `clients` says which session each registered process has.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::blocklist::Lifetime;
 use super::operation::{Keys, Objects, Step};
-use super::{error, explained, lock};
+use super::{error, explained};
 use crate::{Fate, Run, StorageError};
 
 pub(super) const OBJECT: &str = "clients";
@@ -39,11 +39,11 @@ fn failure(what: &'static str, errno: Errno) -> StorageError {
 
 impl Objects {
     pub(super) async fn register(&self, run: Run) -> crate::Result<()> {
-        if !lock(&self.connection.registered.0).contains(&run) {
+        if !self.connection.registered.0.lock().contains(&run) {
             let [session, ..] = keys_of(run);
             let steps = [Step::Exists, Step::Set(session, self.connection.own.clone())];
             self.change(OBJECT, &steps).await.map_err(|errno| failure("register", errno))?;
-            lock(&self.connection.registered.0).insert(run);
+            self.connection.registered.0.lock().insert(run);
         }
         Ok(())
     }

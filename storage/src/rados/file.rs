@@ -9,16 +9,17 @@
 //! - a process that creates an object knows every fence that was enforced on the file. So the object's OSD learns of them too.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::operation::{Keys, Objects, Step};
-use super::{Outcome, decode, encode, lock, unless};
+use super::{Outcome, decode, encode, unless};
 use crate::NO_MORE_DATA;
 use crate::handles::Opened;
 use crate::posix::RangeLocks;
@@ -260,7 +261,7 @@ impl Objects {
     /// Marks objects that are about to be created, and lengthens the file if `len` is given.
     async fn mark_written(&self, file: &Handle, indexes: Range<u64>, len: Option<u64>) -> Outcome<()> {
         loop {
-            let known = lock(&file.fences).clone();
+            let known = file.fences.lock().clone();
             let steps = vec![Step::Equals(FENCES.to_owned(), known.clone()), mark(indexes.clone(), WRITTEN)];
             let marked = match len {
                 Some(len) => self.extend(file, len, steps).await,
@@ -277,7 +278,7 @@ impl Objects {
                 return marked;
             };
             self.connection.wait_for_latest_map().await?;
-            *lock(&file.fences) = fences;
+            *file.fences.lock() = fences;
         }
     }
 

@@ -79,7 +79,3 @@ fn encode(number: u64) -> String {
 fn decode(text: &str) -> Outcome<u64> {
     u64::from_str_radix(text, 16).map_err(|_| Errno::UCLEAN)
 }
-
-fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-}

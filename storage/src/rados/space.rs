@@ -2,16 +2,16 @@
 //!
 //! Invariant: a caller never waits long for the monitors. The server needs the figure for `status`, which must work without them.
 
-use std::sync::Mutex;
 use std::time::Duration;
 
 use miniserde::Deserialize;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::clock;
 use super::connection::Connection;
 use super::file::OBJECT_BYTES;
-use super::{clock, lock};
 
 /// Ceph's own figure is some seconds old anyway.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
@@ -96,17 +96,17 @@ impl Connection {
                 () = clock::sleep_until(asked + ANSWER_WITHIN) => {}
             }
         }
-        lock(&self.space.state).last.filter(|(at, _)| at.elapsed() < VALID_FOR)?.1
+        self.space.state.lock().last.filter(|(at, _)| at.elapsed() < VALID_FOR)?.1
     }
 
     /// Returns when the open question was asked, if there is one.
     fn ask_if_due(&'static self) -> Option<Instant> {
-        let mut state = lock(&self.space.state);
+        let mut state = self.space.state.lock();
         if state.asked.is_none() && state.last.is_none_or(|(at, _)| at.elapsed() >= ASK_AGAIN_AFTER) {
             state.asked = Some(Instant::now());
             self.spawn(|| {
                 let bytes = self.ask_free_bytes();
-                *lock(&self.space.state) = State { asked: None, last: Some((Instant::now(), bytes)) };
+                *self.space.state.lock() = State { asked: None, last: Some((Instant::now(), bytes)) };
                 self.space.answered.notify_waiters();
             });
         }

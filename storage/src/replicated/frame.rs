@@ -30,7 +30,6 @@ const BUFFER_BYTES_MIN: usize = 64 << 10;
 
 /// Why a connection is of no more use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the messages say it")]
 pub enum FrameError {
     #[error("a message is too long; the peer is not a csnap store, or uses TLS")]

@@ -8,38 +8,12 @@
 //! Invariants: every change is durable on a quorum when it returns, so a sync has nothing to do. Changes take effect once, in the order in
 //! which they were first polled. While there is no leader, calls wait. The futures are `Send`, and need no runtime.
 
-#[cfg(feature = "shell")]
-mod address;
-#[cfg(feature = "shell")]
-mod carrier;
-#[cfg(feature = "shell")]
-mod connection;
 pub mod frame;
-#[cfg(feature = "shell")]
-mod horizon;
-#[cfg(feature = "shell")]
-mod link;
-#[doc(hidden)]
+#[allow(missing_docs, reason = "the module describes its items")]
 pub mod payload;
 pub mod protocol;
 #[cfg(feature = "shell")]
-mod session;
-#[cfg(feature = "shell")]
-mod shortcut;
-#[cfg(feature = "shell")]
-mod storage;
-#[cfg(feature = "shell")]
-pub mod wire;
+mod shell;
 
 #[cfg(feature = "shell")]
-pub use self::address::Address;
-#[cfg(feature = "shell")]
-pub use self::connection::{tls, use_locator, use_tls};
-#[cfg(feature = "shell")]
-pub use self::link::{Action, Link};
-#[cfg(feature = "shell")]
-pub use self::session::Session;
-#[cfg(feature = "shell")]
-pub use self::shortcut::take_shortcuts;
-#[cfg(feature = "shell")]
-pub use self::storage::{ReplicatedFile, ReplicatedStorage};
+pub use self::shell::*;

@@ -17,7 +17,6 @@
 //! A part never calls upwards. It returns a value, and this file passes the value on.
 
 mod applying;
-mod canary;
 mod consensus;
 mod repair;
 mod serving;
@@ -31,7 +30,6 @@ use csnap_proto::Name;
 use csnap_storage::replicated::protocol::{FileId, Reply, Request, SessionId};
 
 use self::applying::{Applying, Checkpointed};
-pub use self::canary::Canary;
 use self::consensus::{Consensus, Decisions, describe_group_change, is_listening_first};
 use self::repair::{Repair, copy_again, copy_journal_again, drop_overtaken_resync};
 use self::serving::{Read, Reader, Serving, list_files};
@@ -70,9 +68,6 @@ pub struct Settings {
     pub dir: String,
     /// The seed of all random choices.
     pub seed: u64,
-    /// The rule to break.
-    #[cfg(feature = "canary")]
-    pub canary: Option<Canary>,
 }
 
 /// An event for the core.
@@ -138,13 +133,18 @@ pub enum Output {
 
 /// One replica. See the [module](self).
 pub struct Store {
-    turn: Turn,
-    consensus: Consensus,
-    applying: Applying,
+    lower: Lower,
     repair: Repair,
     serving: Serving,
     /// At shutdown, the journal had changes that a leader may have answered without this replica's knowledge.
     has_undecided_changes: bool,
+}
+
+/// The parts below `repair` and `serving`, whose methods often need all three.
+struct Lower {
+    turn: Turn,
+    consensus: Consensus,
+    applying: Applying,
 }
 
 impl Store {
@@ -171,78 +171,79 @@ impl Store {
                 turn.set_failure(why);
             }
         }
-        Self { turn, consensus, applying, repair, serving: Serving::default(), has_undecided_changes: false }
+        let lower = Lower { turn, consensus, applying };
+        Self { lower, repair, serving: Serving::default(), has_undecided_changes: false }
     }
 
     /// Takes in one event. Any number can be taken in before they are [settled](Self::settle) together, in one write and one message.
     pub fn take_in(&mut self, input: Input) {
-        let Self { turn, consensus, applying, repair, serving, .. } = self;
+        let Self { lower, repair, serving, .. } = self;
         match input {
             Input::Tick => self.on_tick(),
             Input::Client { conn, session } => serving.on_client(conn, session),
-            Input::Request { conn, request } => serving.on_request(turn, consensus, applying, conn, request),
-            Input::Order { conn, order } => serving.on_order(turn, consensus, applying, repair, conn, order),
+            Input::Request { conn, request } => serving.on_request(lower, conn, request),
+            Input::Order { conn, order } => serving.on_order(lower, repair, conn, order),
             Input::Closed { conn } => serving.on_closed(conn),
             Input::Peer(envelope) => self.on_peer(envelope),
-            Input::Unreachable(address) => consensus.on_unreachable(turn, address),
-            Input::Done(_) if turn.failure().is_some() => {}
+            Input::Unreachable(address) => lower.consensus.on_unreachable(&lower.turn, address),
+            Input::Done(_) if lower.turn.failure().is_some() => {}
             Input::Done(done) => self.on_done(done),
             Input::Stop => self.on_stop(),
         }
-        self.serving.pass_scrub_result(&mut self.turn, &mut self.repair);
+        self.serving.pass_scrub_result(&mut self.lower.turn, &mut self.repair);
     }
 
     /// Decides what follows from the inputs so far.
     pub fn settle(&mut self) -> Vec<Output> {
-        if self.turn.failure().is_none() {
-            self.serving.learn_from_local_reads(&self.turn, &mut self.consensus);
+        if self.lower.turn.failure().is_none() {
+            self.serving.learn_from_local_reads(&self.lower.turn, &mut self.lower.consensus);
             self.run_consensus();
         }
-        self.serving.begin_local_reads(&mut self.turn, &self.consensus, &self.applying);
-        if self.turn.failure().is_none() {
+        self.serving.begin_local_reads(&mut self.lower);
+        if self.lower.turn.failure().is_none() {
             self.start_jobs();
             self.go_on_closing();
         }
-        self.serving.pass_scrub_result(&mut self.turn, &mut self.repair);
-        self.consensus.check_invariants(&self.turn);
-        self.applying.check_invariants(&self.turn);
-        self.repair.check_invariants(&self.turn, &self.applying);
-        self.serving.check_invariants(&self.consensus, &self.applying);
-        self.turn.take_outputs()
+        self.serving.pass_scrub_result(&mut self.lower.turn, &mut self.repair);
+        self.lower.consensus.check_invariants(&self.lower.turn);
+        self.lower.applying.check_invariants(&self.lower.turn);
+        self.repair.check_invariants(&self.lower.turn, &self.lower.applying);
+        self.serving.check_invariants(&self.lower.consensus, &self.lower.applying);
+        self.lower.turn.take_outputs()
     }
 
     /// The state as of the last agreed entry.
     #[must_use]
     pub fn state(&self) -> &State {
-        self.turn.state()
+        self.lower.turn.state()
     }
 
     /// Whether the replica serves clients: it leads, and has every entry of earlier leaders.
     #[must_use]
     pub fn leads(&self) -> bool {
-        self.consensus.leads()
+        self.lower.consensus.leads()
     }
 
     /// Whether the replica may take part in its group, and if not, why.
     #[must_use]
     pub fn condition(&self) -> &Condition {
-        self.turn.condition()
+        self.lower.turn.condition()
     }
 
     /// The group as this replica sees it. Before the replica has a copy, it knows only its configuration.
     #[must_use]
     pub fn view(&self) -> View {
-        self.serving.view(&self.turn, &self.consensus, &self.applying, &self.repair)
+        self.serving.view(&self.lower, &self.repair)
     }
 
     /// Sets [whether the disk is overfilled](crate::disk::Disk::is_overfilled). Call it at the start, and before each measurement's result.
     pub fn set_overfilled(&mut self, is_overfilled: bool) {
-        self.consensus.gauge_mut().set_overfilled(is_overfilled);
+        self.lower.consensus.gauge_mut().set_overfilled(is_overfilled);
     }
 
     /// Sets [the space that the pool's files take](crate::disk::Disk::used_bytes) on the disk.
     pub fn set_used_bytes(&mut self, used_bytes: u64) {
-        self.consensus.gauge_mut().used_bytes = used_bytes;
+        self.lower.consensus.gauge_mut().used_bytes = used_bytes;
     }
 
     /// Tells the store the time, in seconds since 1970. A store that is never told does not scrub itself.
@@ -261,120 +262,118 @@ impl Store {
     #[cfg(feature = "canary")]
     #[must_use]
     pub fn progress(&self) -> (ReplicaId, (u64, u64)) {
-        (self.turn.id(), (self.state().local.runs.present().unwrap_or(0), self.consensus.next_segment()))
+        (
+            self.lower.turn.id(),
+            (self.state().local.runs.present().unwrap_or(0), self.lower.consensus.next_segment()),
+        )
     }
 
     /// For the simulation's checks: the run and the segment of another replica, as the last checkpoint remembers them.
     #[cfg(feature = "canary")]
     #[must_use]
     pub fn remembered_progress(&self, id: ReplicaId) -> Option<(u64, u64)> {
-        self.applying.saved().remembered.get(&id).map(|mark| (mark.run, mark.journal.0))
+        self.lower.applying.saved().remembered.get(&id).map(|mark| (mark.run, mark.journal.0))
     }
 
     /// For the simulation's checks: the last entry of the checkpoint.
     #[cfg(feature = "canary")]
     #[must_use]
     pub fn synced_index(&self) -> u64 {
-        self.applying.synced()
+        self.lower.applying.synced()
     }
 
     fn on_tick(&mut self) {
-        if self.turn.ticks().is_multiple_of(REPORT_TICKS) {
-            self.consensus.note_agreed(&self.turn);
+        if self.lower.turn.ticks().is_multiple_of(REPORT_TICKS) {
+            self.lower.consensus.note_agreed(&self.lower.turn);
             self.report();
-            self.serving.reassure_clients(&mut self.turn, &self.consensus);
+            self.serving.reassure_clients(&mut self.lower.turn, &self.lower.consensus);
         }
-        self.turn.tick();
-        let jobs = [self.consensus.busy_since(), self.applying.busy_since(), self.serving.busy_since()];
-        if jobs.into_iter().flatten().any(|since| self.turn.ticks() > since + HUNG_TICKS) {
+        self.lower.turn.tick();
+        let jobs =
+            [self.lower.consensus.busy_since(), self.lower.applying.busy_since(), self.serving.busy_since()];
+        if jobs.into_iter().flatten().any(|since| self.lower.turn.ticks() > since + HUNG_TICKS) {
             self.fail(format!(
                 "the disk has not answered for {} s",
                 TICK.as_millis() * u128::from(HUNG_TICKS) / 1000
             ));
         }
-        if self.turn.takes_part() && !is_listening_first(&self.turn) {
-            let awaited = self.serving.entry_awaited_by_clients(&self.turn, &self.consensus, &self.applying);
-            let holds_up_resync = self.repair.would_hold_up_resync(&self.turn, &self.consensus);
-            self.consensus.tick(&mut self.turn, awaited, holds_up_resync);
-            self.consensus.look_after_members(&self.turn);
+        if self.lower.turn.takes_part() && !is_listening_first(&self.lower.turn) {
+            let awaited = self.serving.entry_awaited_by_clients(&self.lower);
+            let holds_up_resync = self.repair.would_hold_up_resync(&self.lower.turn, &self.lower.consensus);
+            self.lower.consensus.tick(&mut self.lower.turn, awaited, holds_up_resync);
+            self.lower.consensus.look_after_members(&self.lower.turn);
         }
-        if let Some(state) = self.consensus.found_group(&self.turn) {
-            self.repair.install(&mut self.turn, &self.consensus, &mut self.applying, state);
+        if let Some(state) = self.lower.consensus.found_group(&self.lower.turn) {
+            self.repair.install(&mut self.lower, state);
         }
-        if matches!(self.turn.life(), Life::Parting { until } if self.turn.ticks() >= until) {
-            self.turn.set_life(Life::Closing);
-            self.has_undecided_changes = self.consensus.may_have_answered_more(&self.turn);
+        if matches!(self.lower.turn.life(), Life::Parting { until } if self.lower.turn.ticks() >= until) {
+            self.lower.turn.set_life(Life::Closing);
+            self.has_undecided_changes = self.lower.consensus.may_have_answered_more(&self.lower.turn);
             self.step_down();
         }
     }
 
     fn on_peer(&mut self, Envelope { group, from, body }: Envelope) {
-        let Self { turn, consensus, applying, repair, serving, .. } = self;
-        let is_ours = group == turn.state().group || turn.state().group == 0;
+        let Self { lower, repair, serving, .. } = self;
+        let is_ours = group == lower.turn.state().group || lower.turn.state().group == 0;
         match body {
             Body::Unused => {}
             Body::Status(report, evidence) => self.on_report(group, from, &report, &evidence),
-            _ if from == turn.id() || from == 0 || turn.failure().is_some() => {}
+            _ if from == lower.turn.id() || from == 0 || lower.turn.failure().is_some() => {}
             // A new replica asks before it knows the group.
-            Body::AskState => consensus.on_ask_state(turn, from),
+            Body::AskState => lower.consensus.on_ask_state(&mut lower.turn, from),
             Body::Fetch { id, file, bytes, at_least } => {
                 let read = Read::new(Reader::Peer(from, id), file, bytes);
-                if serving.takes_fetch(turn, from, id) {
-                    serving.read_piece(turn, consensus, applying, read, at_least);
+                if serving.takes_fetch(&lower.turn, from, id) {
+                    serving.read_piece(lower, read, at_least);
                 }
             }
             _ if !is_ours => {}
             Body::Raft(message) => {
-                let is_full = message.has_entries() && applying.refuses_entries(turn, consensus);
-                consensus.on_raft(turn, from, message, is_full);
-                serving.redirect_clients(turn, consensus);
+                let is_full =
+                    message.has_entries() && lower.applying.refuses_entries(&lower.turn, &lower.consensus);
+                lower.consensus.on_raft(&mut lower.turn, from, message, is_full);
+                serving.redirect_clients(&mut lower.turn, &mut lower.consensus);
             }
-            Body::State(bytes) => repair.on_state(turn, consensus, applying, from, &bytes),
-            Body::Fetched { id, piece, .. } if !turn.is_resyncing() => {
-                repair.on_repair_fetched(turn, consensus, from, id, piece)
+            Body::State(bytes) => repair.on_state(lower, from, &bytes),
+            Body::Fetched { id, piece, .. } if !lower.turn.is_resyncing() => {
+                repair.on_repair_fetched(&lower.turn, &lower.consensus, from, id, piece)
             }
             Body::Fetched { id, piece, is_busy } => {
-                repair.on_resync_fetched(turn, consensus, group, id, piece, is_busy)
+                repair.on_resync_fetched(&lower.turn, &lower.consensus, group, id, piece, is_busy)
             }
         }
     }
 
     fn on_done(&mut self, done: Done) {
-        let Self { turn, consensus, applying, repair, serving, .. } = self;
+        let Self { lower, repair, serving, .. } = self;
         match done {
-            Done::Appended => consensus.on_appended(turn),
-            Done::Loaded { segment, entries } => consensus.on_loaded(turn, segment, &entries),
+            Done::Appended => lower.consensus.on_appended(&mut lower.turn),
+            Done::Loaded { segment, entries } => {
+                lower.consensus.on_loaded(&mut lower.turn, segment, &entries)
+            }
             Done::Applied(damaged) => {
-                applying.on_applied();
-                if repair.on_repair_written(turn, applying) {
-                    serving.retry_damaged(turn, consensus, applying);
+                lower.applying.on_applied();
+                if repair.on_repair_written(&mut lower.turn, &lower.applying) {
+                    serving.retry_damaged(lower);
                 }
                 for (file, block) in damaged {
                     repair.on_damage(file, &[block]);
                 }
             }
-            Done::Read { id, blocks } => serving.on_read(
-                turn,
-                consensus,
-                applying,
-                repair,
-                id,
-                blocks.expect("every file can be read"),
-            ),
-            Done::Examined { id, answer } => serving.on_examined(
-                turn,
-                consensus,
-                applying,
-                id,
-                answer.expect("every file can be examined"),
-            ),
+            Done::Read { id, blocks } => {
+                serving.on_read(lower, repair, id, blocks.expect("every file can be read"))
+            }
+            Done::Examined { id, answer } => {
+                serving.on_examined(lower, id, answer.expect("every file can be examined"))
+            }
             Done::Checkpointed => self.on_checkpointed(),
-            Done::Shown => turn.output(Output::Stopped),
-            Done::Measured(free_bytes) => consensus.gauge_mut().on_measured(free_bytes),
+            Done::Shown => lower.turn.output(Output::Stopped),
+            Done::Measured(free_bytes) => lower.consensus.gauge_mut().on_measured(free_bytes),
             Done::Failed(error) => {
                 // Opening the disk again finds the same damage.
                 if matches!(error, DiskError::Damaged(_)) {
-                    turn.state_mut().local.condition = Condition::Incomplete(error.to_string());
+                    lower.turn.state_mut().local.condition = Condition::Incomplete(error.to_string());
                 }
                 self.fail(error.to_string());
             }
@@ -382,83 +381,85 @@ impl Store {
     }
 
     fn on_stop(&mut self) {
-        if self.turn.failure().is_some() {
-            self.turn.output(Output::Stopped);
-        } else if self.turn.life() == Life::Running {
-            self.turn.set_life(Life::Parting { until: self.turn.ticks() + REPORT_TICKS });
-            self.consensus.hand_over(&self.turn);
+        if self.lower.turn.failure().is_some() {
+            self.lower.turn.output(Output::Stopped);
+        } else if self.lower.turn.life() == Life::Running {
+            self.lower.turn.set_life(Life::Parting { until: self.lower.turn.ticks() + REPORT_TICKS });
+            self.lower.consensus.hand_over(&self.lower.turn);
         }
     }
 
     fn go_on_closing(&mut self) {
-        if self.turn.life() != Life::Closing
-            || !self.applying.is_all_synced(&self.turn, &self.consensus)
-            || self.applying.has_unsaved_knowledge(&self.turn)
+        if self.lower.turn.life() != Life::Closing
+            || !self.lower.applying.is_all_synced(&self.lower.turn, &self.lower.consensus)
+            || self.lower.applying.has_unsaved_knowledge(&self.lower.turn)
         {
             return;
         }
-        self.turn.set_life(Life::Showing);
-        if self.state().group == 0 || self.state().index < self.applying.whole_from() {
-            self.turn.note("the replica is incomplete, so its directory is not left as a pool");
+        self.lower.turn.set_life(Life::Showing);
+        if self.state().group == 0 || self.state().index < self.lower.applying.whole_from() {
+            self.lower.turn.note("the replica is incomplete, so its directory is not left as a pool");
         } else if self.has_undecided_changes && !Flaw::ShowUndecided.is_on() {
-            self.turn.note("no leader has confirmed the journal's last writes, so the directory is not left as a pool; if the other replicas are lost, run csnap store recover");
+            self.lower.turn.note("no leader has confirmed the journal's last writes, so the directory is not left as a pool; if the other replicas are lost, run csnap store recover");
         } else {
-            return self.turn.output(Output::Start(Job::Show(self.state().names.clone())));
+            return self.lower.turn.output(Output::Start(Job::Show(self.state().names.clone())));
         }
-        self.turn.output(Output::Stopped);
+        self.lower.turn.output(Output::Stopped);
     }
 
     fn fail(&mut self, why: String) {
-        if self.turn.failure().is_none() {
-            self.turn.set_failure(why.clone());
-            self.repair.cancel_resync(&mut self.turn);
+        if self.lower.turn.failure().is_none() {
+            self.lower.turn.set_failure(why.clone());
+            self.repair.cancel_resync(&mut self.lower.turn);
             self.step_down();
-            self.turn.output(Output::Failed(why));
-            if self.turn.life() != Life::Running {
-                self.turn.output(Output::Stopped);
+            self.lower.turn.output(Output::Failed(why));
+            if self.lower.turn.life() != Life::Running {
+                self.lower.turn.output(Output::Stopped);
             }
             self.report();
         }
     }
 
     fn on_report(&mut self, group: u64, from: ReplicaId, report: &Report, evidence: &Evidence) {
-        let Some(needs_report) = self.consensus.on_report(&mut self.turn, group, from, report, evidence)
+        let Some(needs_report) =
+            self.lower.consensus.on_report(&mut self.lower.turn, group, from, report, evidence)
         else {
             return;
         };
-        self.serving.redirect_clients(&mut self.turn, &mut self.consensus);
+        self.serving.redirect_clients(&mut self.lower.turn, &mut self.lower.consensus);
         if needs_report {
             self.report();
         }
-        let has_good_source = self.repair.has_good_source(&self.turn, &self.consensus);
+        let has_good_source = self.repair.has_good_source(&self.lower.turn, &self.lower.consensus);
         if let Some(source) =
-            self.consensus.resync_source(&mut self.turn, from, report, evidence, has_good_source)
+            self.lower.consensus.resync_source(&mut self.lower.turn, from, report, evidence, has_good_source)
         {
-            self.repair.resync_from(&mut self.turn, source);
+            self.repair.resync_from(&mut self.lower.turn, source);
         }
     }
 
     fn run_consensus(&mut self) {
-        self.consensus.choose_commit_broadcast(&self.turn);
+        self.lower.consensus.choose_commit_broadcast(&self.lower.turn);
         loop {
-            self.consensus.note_role(&mut self.turn);
-            self.serving.redirect_clients(&mut self.turn, &mut self.consensus);
-            self.serving.propose_changes(&self.turn, &mut self.consensus, &self.applying);
-            self.serving.begin_confirming(&mut self.consensus);
-            let Some(Decisions { first_appended, agreed, confirmed }) = self.consensus.step(&mut self.turn)
+            self.lower.consensus.note_role(&mut self.lower.turn);
+            self.serving.redirect_clients(&mut self.lower.turn, &mut self.lower.consensus);
+            self.serving.propose_changes(&mut self.lower);
+            self.serving.begin_confirming(&mut self.lower.consensus);
+            let Some(Decisions { first_appended, agreed, confirmed }) =
+                self.lower.consensus.step(&mut self.lower.turn)
             else {
                 return;
             };
-            first_appended.into_iter().for_each(|index| self.applying.on_new_entry(index));
+            first_appended.into_iter().for_each(|index| self.lower.applying.on_new_entry(index));
             for entry in agreed {
-                if self.turn.failure().is_none() {
+                if self.lower.turn.failure().is_none() {
                     let index = entry.index;
                     self.on_agreed(entry);
-                    self.consensus.advance_apply_to(index);
+                    self.lower.consensus.advance_apply_to(index);
                 }
             }
             confirmed.into_iter().for_each(|(round, index)| self.serving.on_confirmed(round, index));
-            self.serving.answer_queries(&mut self.turn, &self.consensus, &self.applying);
+            self.serving.answer_queries(&mut self.lower);
         }
     }
 
@@ -467,78 +468,85 @@ impl Store {
         if command.is_none() && !entry.command.is_empty() {
             return self.fail(format!("entry {} is from a newer csnap; upgrade this one", entry.index));
         }
-        self.turn.advance(&entry);
-        drop_overtaken_resync(&mut self.turn);
-        if self.consensus.begin_leading(&mut self.turn, &entry) {
+        self.lower.turn.advance(&entry);
+        drop_overtaken_resync(&mut self.lower.turn);
+        if self.lower.consensus.begin_leading(&mut self.lower.turn, &entry) {
             self.report();
         }
         let mut is_effective = false;
         match command {
             Some(Command::Change { session, number, answered, change }) => {
-                let applied = self.turn.state_mut().apply(session, number, answered, change);
+                let applied = self.lower.turn.state_mut().apply(session, number, answered, change);
                 is_effective = applied.is_new && matches!(applied.outcome, Some(Ok(_)));
                 if let Some((file, effect)) = applied.effect {
-                    copy_again(&mut self.turn, file, &effect.bytes());
-                    self.applying.on_effect(entry.index, file, effect);
+                    copy_again(&mut self.lower.turn, file, &effect.bytes());
+                    self.lower.applying.on_effect(entry.index, file, effect);
                 }
                 self.serving.on_outcome(entry.index, applied.outcome);
             }
             Some(Command::Group(change)) => {
                 let members = self.state().members.changed(&change);
-                let outcome = members.map(|members| self.consensus.set_members(&mut self.turn, members));
-                self.serving.redirect_clients(&mut self.turn, &mut self.consensus);
+                let outcome =
+                    members.map(|members| self.lower.consensus.set_members(&mut self.lower.turn, members));
+                self.serving.redirect_clients(&mut self.lower.turn, &mut self.lower.consensus);
                 if outcome.is_ok() && self.leads() {
-                    self.turn.note(describe_group_change(&change, &self.state().members));
+                    self.lower.turn.note(describe_group_change(&change, &self.state().members));
                     self.report();
                 }
-                self.serving.on_group_changed(&mut self.turn, &change, outcome);
+                self.serving.on_group_changed(&mut self.lower.turn, &change, outcome);
             }
             None => {}
         }
         #[cfg(feature = "canary")]
-        self.turn.output(Output::Agreed { entry, is_effective });
+        self.lower.turn.output(Output::Agreed { entry, is_effective });
         let _ = is_effective;
     }
 
     /// Sends the answers that are due, and starts each part's next jobs.
     fn start_jobs(&mut self) {
-        let Self { turn, consensus, applying, repair, serving, .. } = self;
-        serving.answer_changes(turn, consensus);
-        consensus.write_journal(turn);
-        if let Some((file, bytes)) = repair.go_on_scrubbing(turn, consensus, applying) {
+        let Self { lower, repair, serving, .. } = self;
+        serving.answer_changes(&mut lower.turn, &lower.consensus);
+        lower.consensus.write_journal(&mut lower.turn);
+        if let Some((file, bytes)) = repair.go_on_scrubbing(lower) {
             let read = Read::new(Reader::OwnScrub, file, bytes);
-            serving.read_piece(turn, consensus, applying, read, applying.replay_until());
+            serving.read_piece(lower, read, lower.applying.replay_until());
         }
-        serving.go_on_reading(turn, consensus, applying);
-        repair.go_on_resyncing(turn, consensus, applying, serving.busy_since().is_none());
-        if repair.go_on_repairing(turn, consensus, applying) {
-            serving.retry_damaged(turn, consensus, applying);
+        serving.go_on_reading(lower);
+        repair.go_on_resyncing(lower, serving.busy_since().is_none());
+        if repair.go_on_repairing(lower) {
+            serving.retry_damaged(lower);
         }
-        if applying.apply(turn, consensus, serving.oldest_pin(), repair.pin(), serving.waits_for_applier()) {
-            serving.go_on_reading(turn, consensus, applying);
+        if lower.applying.apply(
+            &mut lower.turn,
+            &mut lower.consensus,
+            serving.oldest_pin(),
+            repair.pin(),
+            serving.waits_for_applier(),
+        ) {
+            serving.go_on_reading(lower);
         }
-        if applying.is_checkpoint_due(turn, consensus) {
-            repair.note_resync_progress(turn);
-            applying.prepare_checkpoint(turn, consensus);
+        if lower.applying.is_checkpoint_due(&lower.turn, &lower.consensus) {
+            repair.note_resync_progress(&mut lower.turn);
+            lower.applying.prepare_checkpoint(&mut lower.turn, &lower.consensus);
         }
-        applying.start_checkpoint(turn);
+        lower.applying.start_checkpoint(&mut lower.turn);
     }
 
     fn on_checkpointed(&mut self) {
-        let Self { turn, consensus, applying, repair, .. } = self;
-        match applying.on_checkpointed(turn, consensus) {
+        let Self { lower, repair, .. } = self;
+        match lower.applying.on_checkpointed(&lower.turn, &mut lower.consensus) {
             Checkpointed::Resync(installed) => {
                 let (head, saved) = *installed;
-                repair.on_installed(turn, consensus, applying, head, saved);
+                repair.on_installed(lower, head, saved);
                 self.report();
             }
             Checkpointed::Own { scrubs, is_new_run } => {
                 for conn in scrubs {
-                    list_files(&mut self.turn, conn);
+                    list_files(&mut self.lower.turn, conn);
                 }
                 // The replica has withdrawn from its group, and the checkpoint has made that durable.
                 if let Some(why) =
-                    self.applying.saved().condition.reason().filter(|_| self.state().group != 0)
+                    self.lower.applying.saved().condition.reason().filter(|_| self.state().group != 0)
                 {
                     self.fail(why.to_owned());
                 }
@@ -550,12 +558,12 @@ impl Store {
     }
 
     fn report(&mut self) {
-        let status = self.repair.local_status(&self.applying);
-        self.consensus.report(&mut self.turn, &status);
+        let status = self.repair.local_status(&self.lower.applying);
+        self.lower.consensus.report(&mut self.lower.turn, &status);
     }
 
     fn step_down(&mut self) {
-        self.consensus.step_down(&mut self.turn);
-        self.serving.redirect_clients(&mut self.turn, &mut self.consensus);
+        self.lower.consensus.step_down(&mut self.lower.turn);
+        self.serving.redirect_clients(&mut self.lower.turn, &mut self.lower.consensus);
     }
 }

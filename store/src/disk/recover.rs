@@ -22,7 +22,6 @@ pub fn follows_recovery(term: u64) -> bool {
 
 /// What a stopped replica has.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Remains {
     /// Its last entry.
     pub last_index: u64,

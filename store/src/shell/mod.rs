@@ -144,8 +144,6 @@ async fn open(config: &StoreConfig, free_bytes_min: u64) -> anyhow::Result<Opene
             pid: std::process::id(),
             dir: config.dir.display().to_string(),
             seed: getrandom::u64()?,
-            #[cfg(feature = "canary")]
-            canary: None,
         };
         let mut store = Store::new(settings, recovered);
         tell_space(&disk, &mut store);

@@ -45,8 +45,6 @@ pub(crate) fn open(disk: &SimDisk, seat: u16, count: u16) -> Result<(Disk<SimSto
         pid: 1,
         dir: String::new(),
         seed: random(),
-        #[cfg(feature = "canary")]
-        canary: None,
     };
     Ok((disk, Store::new(settings, recovered)))
 }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use csnap_proto::Time;
 use csnap_storage::replicated::protocol::{FILE_BYTES_MAX, FileId};
 use csnap_storage::sim::{SimNode, SimStorage};
-use csnap_store::core::{Canary, Input, Output, Settings, Store, TICK};
+use csnap_store::core::{Input, Output, Settings, Store, TICK};
 use csnap_store::disk::{Disk, DiskError, Done, Job, Recovered};
 use csnap_store::message::{Condition, Order, Response};
 
@@ -156,7 +156,7 @@ impl StoreProc {
 
     fn open(&mut self, sim: &mut Sim) {
         let storage = sim.disks[sim.store_disk(self.seat)].storage(SimNode(self.id.0.into()));
-        let keeps_id = sim.plan.canaries.store == Some(Canary::VoteWhenIncomplete);
+        let keeps_id = csnap_store::canary::FLAW.get() == Some(csnap_store::canary::Flaw::VoteWhenIncomplete);
         let (new_id, sizes) =
             (if keeps_id { self.seat as u64 + 1 } else { sim.rng.next_u64().max(1) }, sim.plan.stores.sizes);
         let node = node_name(self.host);
@@ -192,7 +192,6 @@ impl StoreProc {
             pid: self.id.0,
             dir: String::new(),
             seed: sim.rng.next_u64(),
-            canary: sim.plan.canaries.store,
         };
         sim.net.listen(&settings.address.to_string(), self.id, self.host);
         let store = Store::new(settings, recovered);

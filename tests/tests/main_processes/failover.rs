@@ -1,10 +1,5 @@
 //! The server dies; nobody notices more than a pause.
 
-use std::fs::File;
-use std::process::Command;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use super::cluster::{Cluster, number, signal, wait_until};

@@ -3,10 +3,9 @@
 use std::time::{Duration, Instant};
 
 use super::cluster::{Cluster, is_alive, is_stopped, signal, wait_until};
-use super::flusher::Flusher;
 use super::nbd::{ERR_POLICY, Nbd, WRITE};
 use super::strace::Strace;
-use super::writer::{Writer, ms};
+use super::writer::{FLUSH_EVERY, Writer, ms};
 
 #[test]
 fn a_frozen_server_is_replaced_by_its_agent() {
@@ -153,16 +152,16 @@ fn an_exporter_frozen_past_its_session_with_a_write_in_hand_keeps_its_volume_unt
 #[test]
 fn a_killed_exporter_is_reaped_and_its_volume_free_with_what_was_flushed() {
     let cluster = Cluster::start(2);
-    let guest = Flusher::start(&cluster.socket(1), "demo");
-    guest.wait_for_flushes(5);
+    let guest = Writer::start_flushing(&cluster.socket(1), "demo");
+    guest.wait_for(5 * FLUSH_EVERY);
     cluster.csnap(&["snapshot", "create", "demo@a"]);
-    guest.wait_for_flushes(5);
+    guest.wait_for(5 * FLUSH_EVERY);
     let exporter = cluster.pid("n1", "export_pid");
     let killed = Instant::now();
     signal(exporter, "KILL");
     wait_until("the volume is free", || Nbd::open(&cluster.socket(2), "demo").is_ok());
     let free = ms(killed.elapsed());
-    let flushed = guest.broken().verify(&cluster.socket(2));
+    let flushed = guest.verify_after_break(&cluster.socket(2));
     println!("exporter killed: its volume is free after {free}; {flushed} flushed blocks, all there");
     wait_until("a new exporter serves", || cluster.pid("n1", "export_pid") != exporter);
 }

@@ -6,10 +6,9 @@ use std::time::{Duration, Instant};
 
 use super::cluster::{Cluster, binary, changed, is_alive, lockd_pid, signal, wait_until};
 use super::fio::Fio;
-use super::flusher::Flusher;
 use super::guest::Story;
 use super::nbd::Nbd;
-use super::writer::{Writer, ms};
+use super::writer::{FLUSH_EVERY, Writer, ms};
 
 #[test]
 fn a_killed_agent_takes_its_server_along_and_nothing_else() {
@@ -67,10 +66,10 @@ fn the_server_serves_on_while_lockd_is_away() {
 #[test]
 fn a_killed_up_leaves_nothing_and_the_next_one_recovers() {
     let mut cluster = Cluster::start(3);
-    let guest = Flusher::start(&cluster.socket(2), "demo");
-    guest.wait_for_flushes(5);
+    let guest = Writer::start_flushing(&cluster.socket(2), "demo");
+    guest.wait_for(5 * FLUSH_EVERY);
     cluster.csnap(&["snapshot", "create", "demo@a"]);
-    guest.wait_for_flushes(5);
+    guest.wait_for(5 * FLUSH_EVERY);
     let began = Instant::now();
     cluster.kill_up();
     wait_until("nothing is left", || cluster.processes().is_empty());
@@ -83,7 +82,7 @@ fn a_killed_up_leaves_nothing_and_the_next_one_recovers() {
         Nbd::open(&cluster.socket(1), "demo").is_ok()
     });
     let free = ms(began.elapsed());
-    let flushed = guest.broken().verify(&cluster.socket(1));
+    let flushed = guest.verify_after_break(&cluster.socket(1));
     println!(
         "up killed, 3 nodes: nothing left after {}; the next one serves after {up}, its volume is free after {free}; \
          {flushed} flushed blocks, all there",

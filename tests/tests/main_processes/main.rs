@@ -19,9 +19,6 @@ mod disk;
 #[path = "../process/fio.rs"]
 mod fio;
 #[allow(dead_code, reason = "shared with the other process tests")]
-#[path = "../process/flusher.rs"]
-mod flusher;
-#[allow(dead_code, reason = "shared with the other process tests")]
 #[path = "../process/guest.rs"]
 mod guest;
 #[allow(dead_code, reason = "shared with the other process tests")]

@@ -217,7 +217,7 @@ impl Cluster {
         self.csnap(&["volume", "create", "demo", "--layout", "in-place", "--size", "1G"]);
     }
 
-    fn serves(&self) -> bool {
+    pub(crate) fn serves(&self) -> bool {
         let status = self.try_status();
         let serving = status["server"]["state"] == "serving";
         let exporting = status["nodes"].as_array().is_some_and(|nodes| {

@@ -5,9 +5,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
-use std::time::Duration;
 
-use super::cluster::{Cluster, number, signal, wait_until};
+use super::cluster::Cluster;
 
 /// fio with verification on node 1's exporter, round after round until [`Self::verified`]: there is one as long as trouble
 /// lasts, and one that ends after it.

@@ -7,8 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::cluster::lockd_pid;
-use super::cluster::{Cluster, Server, is_alive, signal, wait_until};
+use super::cluster::{Cluster, Server, is_alive, lockd_pid, signal, wait_until};
 use super::disk::Disk;
 use super::guest::Story;
 use super::nbd::Nbd;

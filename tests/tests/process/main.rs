@@ -26,7 +26,6 @@ mod fence_agents;
 mod file_systems;
 mod fio;
 mod five;
-mod flusher;
 mod freeze_hook;
 mod frontend;
 mod full;

@@ -1,6 +1,7 @@
 //! In a full pool, the writes of vhost-user guests and kernel devices wait, and everything else goes on. Needs root.
 
 use csnap_nbd_export::shell::age;
+use csnap_transport::os;
 
 use super::cluster::{Cluster, wait_until};
 use super::disk::Disk;
@@ -32,7 +33,7 @@ fn full_cluster(images: &tempfile::TempDir) -> (Disk, Cluster) {
 
 /// Connects as the keeper of a kernel device does, and sends a write.
 fn write_as_device(cluster: &Cluster) -> Nbd {
-    let stream = age::connect(&cluster.socket(1), age::now()).expect("the exporter listens");
+    let stream = age::connect(&cluster.socket(1), os::now()).expect("the exporter listens");
     let mut device = Nbd::negotiate(stream, "device").expect("it answers").expect("the volume is free");
     device.send(nbd::WRITE, 0, 4 << 20, DATA);
     device

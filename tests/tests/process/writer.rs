@@ -3,25 +3,42 @@
 //! Stall: the longest time between two completions while requests were outstanding.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::nbd::{Nbd, WRITE};
+use super::nbd::{FLUSH, Nbd, WRITE};
 
 const BLOCK: usize = 4096;
 const DEPTH: usize = 8;
 
+/// The writes between two flushes of [`Writer::start_flushing`].
+pub(crate) const FLUSH_EVERY: u64 = 32;
+
 /// A writer in its own thread, over blocks `0..blocks` of an export.
 pub(crate) struct Writer {
-    stop: Arc<AtomicBool>,
-    stall_us: Arc<AtomicU64>,
-    completed: Arc<AtomicU64>,
-    thread: JoinHandle<BTreeMap<u64, u64>>,
+    shared: Arc<Shared>,
+    thread: JoinHandle<(Known, io::Result<()>)>,
     socket: PathBuf,
     export: String,
+}
+
+#[derive(Default)]
+struct Shared {
+    stop: AtomicBool,
+    stall_us: AtomicU64,
+    completed: AtomicU64,
+}
+
+#[derive(Default)]
+struct Known {
+    /// The stamp of each block at the last flush that was acknowledged.
+    flushed: BTreeMap<u64, u64>,
+    /// The last stamp that was sent.
+    last: u64,
 }
 
 impl Writer {
@@ -31,27 +48,38 @@ impl Writer {
 
     /// The same with a pause after each completion, for a slow machine.
     pub(crate) fn start_paced(socket: &Path, export: &str, blocks: u64, pause: Duration) -> Self {
-        let mut nbd = Nbd::must_open(socket, export);
-        let (stop, stall_us, completed) = (Arc::<AtomicBool>::default(), Arc::default(), Arc::default());
-        let shared = (stop.clone(), Arc::<AtomicU64>::clone(&stall_us), Arc::<AtomicU64>::clone(&completed));
-        let thread =
-            std::thread::spawn(move || write_until(&mut nbd, blocks, pause, &shared.0, &shared.1, &shared.2));
-        Self { stop, stall_us, completed, thread, socket: socket.to_owned(), export: export.to_owned() }
+        Self::spawn(socket, export, blocks, pause, u64::MAX)
+    }
+
+    /// A writer that also flushes, for a test that breaks its connection.
+    pub(crate) fn start_flushing(socket: &Path, export: &str) -> Self {
+        Self::spawn(socket, export, 1024, Duration::ZERO, FLUSH_EVERY)
+    }
+
+    fn spawn(socket: &Path, export: &str, blocks: u64, pause: Duration, flush_every: u64) -> Self {
+        let (mut nbd, shared) = (Nbd::must_open(socket, export), Arc::<Shared>::default());
+        let theirs = shared.clone();
+        let thread = std::thread::spawn(move || {
+            let mut known = Known::default();
+            let ended = write(&mut nbd, blocks, pause, flush_every, &theirs, &mut known);
+            (known, ended)
+        });
+        Self { shared, thread, socket: socket.to_owned(), export: export.to_owned() }
     }
 
     /// The longest stall since this was asked last.
     pub(crate) fn take_stall(&self) -> Duration {
-        Duration::from_micros(self.stall_us.swap(0, Ordering::Relaxed))
+        Duration::from_micros(self.shared.stall_us.swap(0, Ordering::Relaxed))
     }
 
     /// Writes that were acknowledged so far.
     pub(crate) fn writes(&self) -> u64 {
-        self.completed.load(Ordering::Relaxed)
+        self.shared.completed.load(Ordering::Relaxed)
     }
 
     /// Waits until so many more writes were acknowledged. Fails if they stop, but not if they are slow.
     pub(crate) fn wait_for(&self, writes: u64) {
-        let completed = || self.completed.load(Ordering::Relaxed);
+        let completed = || self.shared.completed.load(Ordering::Relaxed);
         let goal = completed() + writes;
         while let Some(before) = Some(completed()).filter(|count| *count < goal) {
             super::cluster::wait_until("the guest's writes go on", || {
@@ -63,53 +91,81 @@ impl Writer {
 
     /// Stops, flushes, and checks that every block holds what was acknowledged last.
     pub(crate) fn stop_and_verify(self) -> u64 {
-        self.stop.store(true, Ordering::Relaxed);
-        let written = self.thread.join().expect("no request failed");
-        let mut nbd = Nbd::must_open(&self.socket, &self.export);
-        for (&block, &stamp) in &written {
-            let content = nbd.read(block * BLOCK as u64, BLOCK).expect("a read");
-            assert_eq!(content, stamped(block, stamp), "block {block} lost an acknowledged write");
-        }
-        self.completed.load(Ordering::Relaxed)
+        self.shared.stop.store(true, Ordering::Relaxed);
+        let (known, ended) = self.thread.join().expect("no request failed");
+        ended.expect("the connection lasted");
+        verify(&self.socket, &self.export, &known.flushed, 0);
+        self.shared.completed.load(Ordering::Relaxed)
+    }
+
+    /// Waits until the connection breaks, and checks through `socket` that every block holds what was flushed, or a later write. Returns the
+    /// number of flushed blocks.
+    pub(crate) fn verify_after_break(self, socket: &Path) -> usize {
+        let (known, _) = self.thread.join().expect("no request failed");
+        assert!(!known.flushed.is_empty(), "it has flushed");
+        verify(socket, &self.export, &known.flushed, known.last);
+        known.flushed.len()
     }
 }
 
-/// Keeps [`DEPTH`] writes to distinct blocks outstanding; what was acknowledged last, by block.
-fn write_until(
+/// Each block has its stamp, or a later one up to `newest`.
+fn verify(socket: &Path, export: &str, stamps: &BTreeMap<u64, u64>, newest: u64) {
+    let mut nbd = Nbd::must_open(socket, export);
+    for (&block, &stamp) in stamps {
+        let content = nbd.read(block * BLOCK as u64, BLOCK).expect("a read");
+        let found = u64::from_le_bytes(content[8..16].try_into().expect("eight bytes"));
+        assert!(
+            (stamp..=newest.max(stamp)).contains(&found),
+            "block {block} lost write {stamp}, and has {found}"
+        );
+        assert!(content == stamped(block, found), "block {block} is torn");
+    }
+}
+
+/// Keeps [`DEPTH`] writes to distinct blocks outstanding, until it is stopped or the connection breaks.
+fn write(
     nbd: &mut Nbd,
     blocks: u64,
     pause: Duration,
-    stop: &AtomicBool,
-    stall_us: &AtomicU64,
-    completed: &AtomicU64,
-) -> BTreeMap<u64, u64> {
+    flush_every: u64,
+    shared: &Shared,
+    known: &mut Known,
+) -> io::Result<()> {
     let (mut written, mut flying) = (BTreeMap::new(), BTreeMap::new());
-    let mut stamp = 0u64;
-    let mut last = Instant::now();
+    let (mut last, mut unflushed) = (Instant::now(), 0);
     loop {
-        while flying.len() < DEPTH && !stop.load(Ordering::Relaxed) {
-            stamp += 1;
+        let is_stopped = shared.stop.load(Ordering::Relaxed);
+        while flying.len() < DEPTH && unflushed < flush_every && !is_stopped {
+            known.last += 1;
             // A step that is odd and large against a power of two visits every block in a scattered order.
-            let block = stamp.wrapping_mul(0x9E37_79B1) % blocks;
-            if flying.values().any(|&(busy, _)| busy == block) {
-                continue;
+            let block = known.last.wrapping_mul(0x9E37_79B1) % blocks;
+            if flying.values().all(|&(busy, _)| busy != block) {
+                let cookie =
+                    nbd.try_send(WRITE, block * BLOCK as u64, BLOCK as u32, &stamped(block, known.last))?;
+                flying.insert(cookie, (block, known.last));
+                unflushed += 1;
             }
-            let cookie = nbd.send(WRITE, block * BLOCK as u64, BLOCK as u32, &stamped(block, stamp));
-            flying.insert(cookie, (block, stamp));
         }
         if flying.is_empty() {
-            assert_eq!(nbd.flush(), 0, "a flush failed");
-            return written;
+            nbd.try_send(FLUSH, 0, 0, &[])?;
+            assert_eq!(nbd.try_reply()?.1, 0, "a flush failed");
+            known.flushed.append(&mut written);
+            unflushed = 0;
+            if is_stopped {
+                return Ok(());
+            }
+            continue;
         }
-        let (cookie, error) = nbd.reply();
+        let (cookie, error) = nbd.try_reply()?;
         assert_eq!(error, 0, "a write failed");
         let (block, stamp) = flying.remove(&cookie).expect("our cookie");
         written.insert(block, stamp);
-        let gap = last.elapsed();
-        stall_us.fetch_max(u64::try_from(gap.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        shared
+            .stall_us
+            .fetch_max(u64::try_from(last.elapsed().as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
         std::thread::sleep(pause);
         last = Instant::now();
-        completed.fetch_add(1, Ordering::Relaxed);
+        shared.completed.fetch_add(1, Ordering::Relaxed);
     }
 }
 

@@ -15,7 +15,7 @@ use csnap_tests::plan::{Canaries, Fault, Plan, Slow, Spot};
 const WORLDS: u64 = 200;
 
 fn term(canary: TermCanary) -> Canaries {
-    Canaries { term: TermCanaries::breaking([canary]), ..Canaries::default() }
+    Canaries { term: TermCanaries::rule(canary), ..Canaries::default() }
 }
 
 fn core(canary: CoreCanary) -> Canaries {
@@ -23,7 +23,7 @@ fn core(canary: CoreCanary) -> Canaries {
 }
 
 fn client(canary: ClientCanary) -> Canaries {
-    Canaries { client: ClientCanaries::of(&[canary]), ..Canaries::default() }
+    Canaries { client: ClientCanaries::rule(canary), ..Canaries::default() }
 }
 
 /// Small, busy worlds with these faults, about so many microseconds apart.

@@ -1,9 +1,9 @@
 //! Deliberate breaks of what lockd promises, and of what its users must do: the judges of the simulated worlds must notice
 //! each. Only with the cargo feature `canary`.
 
-use csnap_lockd::broken::Broken;
 use csnap_lockd::canary::Canary as LockdCanary;
 use csnap_lockd::core::canary::Canary as TableCanary;
+use csnap_proto::canary::Broken;
 use csnap_tests::plan::{Canaries, Fault, Plan};
 use csnap_tests::sim::HostId;
 use csnap_tests::{campaign, mutex};

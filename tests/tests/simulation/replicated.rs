@@ -3,7 +3,6 @@
 use std::ops::Range;
 
 use csnap_store::canary::{FLAW, Flaw};
-use csnap_store::core::Canary;
 use csnap_tests::campaign::{self, Failure};
 use csnap_tests::plan::StoreFault::{
     Isolate, LoseDisk, LoseHost, Members, Move, Pause, PowerLoss, Restore, Rot, Scrub,
@@ -88,10 +87,6 @@ fn is_caught_in(seed: u64, world: impl Fn(Plan) -> Plan + Sync, arm: impl Fn(&mu
     assert!(without.failures.is_empty(), "a false alarm: {:?}", without.failures);
 }
 
-fn breaking(canary: Canary) -> impl Fn(&mut Plan) + Sync {
-    move |plan| plan.canaries.store = Some(canary)
-}
-
 /// A world runs on the thread that shapes its plan.
 fn flawed(flaw: Flaw) -> impl Fn(&mut Plan) + Sync {
     move |_| FLAW.set(Some(flaw))
@@ -99,12 +94,12 @@ fn flawed(flaw: Flaw) -> impl Fn(&mut Plan) + Sync {
 
 #[test]
 fn canary_answer_before_the_quorum() {
-    is_caught(4, &[Isolate], breaking(Canary::AnswerBeforeQuorum));
+    is_caught(4, &[Isolate], flawed(Flaw::AnswerBeforeQuorum));
 }
 
 #[test]
 fn canary_read_from_a_deposed_leader() {
-    is_caught(36, &[Isolate], breaking(Canary::ReadWhenDeposed));
+    is_caught(36, &[Isolate], flawed(Flaw::ReadWhenDeposed));
 }
 
 #[test]
@@ -115,19 +110,19 @@ fn canary_local_read_before_its_index() {
 
 #[test]
 fn canary_read_without_the_overlay() {
-    is_caught(4, &[Move], breaking(Canary::SkipOverlay));
+    is_caught(4, &[Move], flawed(Flaw::SkipOverlay));
 }
 
 #[test]
 fn canary_free_journal_space_before_the_main_store_is_synced() {
-    is_caught(3, &[PowerLoss], breaking(Canary::FreeBeforeSync));
+    is_caught(3, &[PowerLoss], flawed(Flaw::FreeBeforeSync));
 }
 
 #[test]
 fn canary_vote_of_an_incomplete_replica() {
     // The others would otherwise take it for a restored replica.
     is_caught(128, &[Isolate, LoseDisk], |plan| {
-        breaking(Canary::VoteWhenIncomplete)(plan);
+        flawed(Flaw::VoteWhenIncomplete)(plan);
         flawed(Flaw::TrustRestored)(plan);
     });
 }

@@ -1,13 +1,14 @@
 //! Notices a job that makes no progress: the repository answers none of its requests, and it reads nothing from the pool.
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use csnap_backup::{Change, Entry, Result, Store};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::Stalled;
@@ -32,17 +33,13 @@ impl Watch {
         Self(Arc::new(Mutex::new(Seen { alive_at: Instant::now(), progress: (0, 0) })))
     }
 
-    fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn on_alive(&self, at: Instant) {
-        let mut seen = self.seen();
+        let mut seen = self.0.lock();
         seen.alive_at = seen.alive_at.max(at);
     }
 
     pub(super) fn progress(&self) -> (u64, u64) {
-        self.seen().progress
+        self.0.lock().progress
     }
 
     /// The same repository, which reports to this watch, and limits its downloads.
@@ -51,7 +48,7 @@ impl Watch {
         let cluster = repository.cluster.on_event(move |event| {
             if let Event::Progress { done_bytes, total_bytes } = event {
                 watch.on_alive(Instant::now());
-                watch.seen().progress = (done_bytes, total_bytes);
+                watch.0.lock().progress = (done_bytes, total_bytes);
             }
         });
         let core =
@@ -64,7 +61,7 @@ impl Watch {
         mut work: impl Future<Output = anyhow::Result<()>> + Unpin,
     ) -> anyhow::Result<()> {
         loop {
-            let deadline = self.seen().alive_at + SILENCE_MAX;
+            let deadline = self.0.lock().alive_at + SILENCE_MAX;
             anyhow::ensure!(deadline > Instant::now(), Stalled(SILENCE_MAX));
             if let Ok(done) = tokio::time::timeout_at(deadline, &mut work).await {
                 return done;

@@ -274,7 +274,7 @@ impl ClientCore {
     /// Begins a waiting change that has chunks to raise, if it can begin.
     pub(super) fn raise(&mut self, key: RequestKey, layer: Layer, out: &mut Vec<Output>) {
         let Request { op, offset, len, .. } = self.write(key).request();
-        let skips_rest = self.config.canaries.has(Canary::RaiseWithoutRest);
+        let skips_rest = self.config.canaries.breaks(Canary::RaiseWithoutRest);
         let layers = self.layers();
         let (chunk, own) = (layers.chunk, Place::Layer(layer));
         let range = chunk.covering(offset, len);
@@ -413,8 +413,8 @@ impl ClientCore {
     /// Tells the server which chunks were raised and are durable.
     fn say(&mut self, out: &mut Vec<Output>) {
         let epoch = self.epoch().expect("the link is ready");
-        let early = self.config.canaries.has(Canary::SayBeforeSync);
-        let heedless = self.config.canaries.has(Canary::SayDuringReads);
+        let early = self.config.canaries.breaks(Canary::SayBeforeSync);
+        let heedless = self.config.canaries.breaks(Canary::SayDuringReads);
         loop {
             let layers = self.layers();
             if layers.unsaid.messages() == QUERIES_IN_FLIGHT_MAX {
@@ -527,7 +527,7 @@ impl ClientCore {
         if was_plain {
             self.layers().start_at_head();
         }
-        let keeps = self.config.canaries.has(Canary::KeepPlacesOverRollback);
+        let keeps = self.config.canaries.breaks(Canary::KeepPlacesOverRollback);
         if std::mem::take(&mut self.layers().may_be_rolled_back) && !keeps {
             self.layers().places.forget();
             out.push(Output::PlacesForgotten);

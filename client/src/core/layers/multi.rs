@@ -54,7 +54,7 @@ impl ClientCore {
         let Some(claims) = self.claims() else { return };
         claims.on_claimed(claim);
         if let Claim::Page(page) = claim
-            && !self.config.canaries.has(Canary::KeepPlacesOverRecall)
+            && !self.config.canaries.breaks(Canary::KeepPlacesOverRecall)
         {
             self.layers().places.forget_page(page);
         }

@@ -449,7 +449,7 @@ fn breaks_of_snapshot_reads_are_noticed() {
         let noticed = (0..5_000).position(|_| {
             let acts =
                 prop::collection::vec(acts(), 1..250).new_tree(&mut runner).expect("generates").current();
-            std::panic::catch_unwind(|| play(acts, is_locking, Canaries::of(&[canary]))).is_err()
+            std::panic::catch_unwind(|| play(acts, is_locking, Canaries::rule(canary))).is_err()
         });
         assert!(noticed.is_some(), "{canary:?} goes unnoticed");
         println!("{canary:?} noticed in run {}", noticed.expect("just checked"));

@@ -544,7 +544,7 @@ fn breaks_of_the_drain_and_the_flush_are_noticed() {
         let noticed = (0..5_000).position(|_| {
             let acts =
                 prop::collection::vec(acts(), 1..250).new_tree(&mut runner).expect("generates").current();
-            std::panic::catch_unwind(|| play(acts, Canaries::of(&[canary]))).is_err()
+            std::panic::catch_unwind(|| play(acts, Canaries::rule(canary))).is_err()
         });
         assert!(noticed.is_some(), "{canary:?} goes unnoticed");
         println!("{canary:?} noticed in run {}", noticed.expect("just checked"));

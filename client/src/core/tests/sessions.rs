@@ -186,7 +186,7 @@ fn after_a_stall_nothing_is_read_or_written_until_a_server_confirms_the_session(
 #[test]
 #[should_panic(expected = "the volume may have a successor")]
 fn canary_ignore_a_stall() {
-    check_stall(&Canaries::of(&[Canary::IgnoreStall]));
+    check_stall(&Canaries::rule(Canary::IgnoreStall));
 }
 
 fn check_stall(canaries: &Canaries) {

@@ -45,7 +45,7 @@ fn a_survey_counts_only_if_no_chunk_has_moved_meanwhile() {
 #[test]
 #[should_panic(expected = "may have been punched")]
 fn canary_survey_once() {
-    check_second_answer(Canaries::of(&[Canary::SurveyOnce]));
+    check_second_answer(Canaries::rule(Canary::SurveyOnce));
 }
 
 fn check_uncommitted(canaries: Canaries) {
@@ -70,7 +70,7 @@ fn a_survey_ends_before_a_write_that_was_not_flushed() {
 #[test]
 #[should_panic(expected = "does not know of chunk 600")]
 fn canary_survey_over_uncommitted() {
-    check_uncommitted(Canaries::of(&[Canary::SurveyOverUncommitted]));
+    check_uncommitted(Canaries::rule(Canary::SurveyOverUncommitted));
 }
 
 #[test]

@@ -1,16 +1,16 @@
 //! Recognises a guest that connects again, or whose connection an earlier exporter has handed over.
 
+use csnap_nbd_export::export::{Export, OpenError};
+use csnap_nbd_export::shell::client::{Client, Ticket};
+use csnap_nbd_export::shell::dead_disk::DeadDisk;
 use csnap_proto::Name;
+use csnap_transport::os;
 
 use super::Guests;
 use crate::exporter::lookup::{Found, Identity};
 use crate::exporter::name::ExportName;
 use crate::exporter::volume::VolumeExport;
 use crate::guests::{Disk, Key, Mode, Record, Role};
-use csnap_nbd_export::export::{Export, OpenError};
-use csnap_nbd_export::shell::age;
-use csnap_nbd_export::shell::client::{Client, Ticket};
-use csnap_nbd_export::shell::dead_disk::DeadDisk;
 
 impl Guests {
     /// The ticket of a guest that has a binding.
@@ -24,9 +24,9 @@ impl Guests {
                 .is_ok_and(|now| now.identity != record.binding.disk.into())
         {
             let name = self.disowned_as(&record).await;
-            return Err(self.bindings().step(|table| table.refuse_replugged(&record, &name, age::now())));
+            return Err(self.bindings().step(|table| table.refuse_replugged(&record, &name, os::now())));
         }
-        let returned = self.bindings().step(|table| table.on_return(key, &client.peer, age::now()));
+        let returned = self.bindings().step(|table| table.on_return(key, &client.peer, os::now()));
         let connection = returned.inspect_err(|_| client.state().is_refused_for_good = true)?;
         Ok(connection.map(|connection| self.bindings().ticket(connection)))
     }

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use csnap_nbd_export::export::{Export, ExportInfo, Exports, OpenError};
+use csnap_nbd_export::shell::client::{Client, Ticket};
 use csnap_proto::FORCE;
+use csnap_transport::os;
 
 use super::{Attached, Guests};
 use crate::exporter::lookup::Identity;
 use crate::exporter::volume::VolumeExport;
 use crate::guests::{Disk, Mode, tool_key};
-use csnap_nbd_export::export::{Export, ExportInfo, Exports, OpenError};
-use csnap_nbd_export::shell::age;
-use csnap_nbd_export::shell::client::{Client, Ticket};
 
 impl Guests {
     pub(super) async fn open_for_tool(
@@ -61,7 +61,7 @@ impl Guests {
         let peer = &Client::current().peer;
         let connection = self.bindings().step(|table| {
             let connection = table.add_tool(disk.id, peer, is_forced);
-            table.bind_tool(connection, peer, name, (disk, export.size_bytes()), age::now());
+            table.bind_tool(connection, peer, name, (disk, export.size_bytes()), os::now());
             connection
         });
         self.bindings().ticket(connection)

@@ -2,12 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use csnap_nbd_export::core::limits::{CONNECTIONS_MAX, SHUTDOWN_TIME_MAX};
+use csnap_nbd_export::export::{Export, Exports, OpenError};
+use csnap_nbd_export::peer::FrontEnd;
+use csnap_nbd_export::shell::client::Client;
+use csnap_nbd_export::shell::serve::StillBusy;
 use csnap_proto::Time;
 use csnap_proto::binding::Parting;
+use csnap_transport::os;
 use csnap_vhost::Connection;
+use parking_lot::Mutex;
 use tokio::io::Interest;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Handle;
@@ -18,12 +25,6 @@ use tracing::{Instrument, info, info_span, warn};
 use super::disk::ExportedDisk;
 use crate::exporter::guests::Guests;
 use crate::exporter::volume::VolumeExport;
-use csnap_nbd_export::core::limits::{CONNECTIONS_MAX, SHUTDOWN_TIME_MAX};
-use csnap_nbd_export::export::{Export, Exports, OpenError};
-use csnap_nbd_export::peer::FrontEnd;
-use csnap_nbd_export::shell::age;
-use csnap_nbd_export::shell::client::Client;
-use csnap_nbd_export::shell::serve::StillBusy;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -47,7 +48,7 @@ impl Devices {
     pub(in crate::exporter) fn new(volumes: Arc<Guests>) -> Arc<Self> {
         Arc::new(Self {
             volumes,
-            started: age::now(),
+            started: os::now(),
             pause: watch::Sender::new(false),
             parked: Mutex::default(),
             names: Mutex::default(),
@@ -56,7 +57,7 @@ impl Devices {
 
     pub(super) fn on_listening(&self, name: &str, listener: &UnixListener) {
         let path = listener.local_addr().ok().and_then(|address| Some(address.as_pathname()?.to_owned()));
-        self.names.lock().unwrap_or_else(PoisonError::into_inner).extend(path.zip(Some(name.to_owned())));
+        self.names.lock().extend(path.zip(Some(name.to_owned())));
     }
 
     /// Keeps a pause from succeeding, while connections are on their way here.
@@ -108,12 +109,7 @@ impl Devices {
     pub(in crate::exporter) fn resume(self: &Arc<Self>, connection: Connection, export: Arc<VolumeExport>) {
         let identify = || {
             let socket = UnixStream::from_std(connection.socket.try_clone().ok()?.into()).ok()?;
-            let name = self
-                .names
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .get(socket.local_addr().ok()?.as_pathname()?)?
-                .clone();
+            let name = self.names.lock().get(socket.local_addr().ok()?.as_pathname()?)?.clone();
             Some((Arc::new(Client::of_socket(&socket, FrontEnd::VhostUser)), name))
         };
         let (this, expected, (client, name)) =
@@ -160,7 +156,7 @@ impl Devices {
     }
 
     fn park(self: &Arc<Self>, connection: Connection, export: Arc<VolumeExport>) {
-        let mut parked = self.parked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut parked = self.parked.lock();
         // Checked under the lock: a pause clears the flag before it takes the list.
         if *self.pause.borrow() { parked.push((connection, export)) } else { self.resume(connection, export) }
     }
@@ -185,7 +181,7 @@ impl Devices {
         self.pause.send_replace(true);
         let is_complete = timeout(SHUTDOWN_TIME_MAX / 2, self.pause.closed()).await.is_ok();
         self.pause.send_replace(false);
-        (is_complete, std::mem::take(&mut self.parked.lock().unwrap_or_else(PoisonError::into_inner)))
+        (is_complete, std::mem::take(&mut self.parked.lock()))
     }
 }
 

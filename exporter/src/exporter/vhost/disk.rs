@@ -1,22 +1,23 @@
 //! An export as the disk of a vhost-user device, with the same limits and counters as over NBD.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use csnap_proto::limits::MULTI_BLOCK_BYTES;
-use csnap_storage::AlignedBuffer;
-use csnap_vhost::{Disk, Operation, Properties};
-use tokio::time::Instant;
-
-use crate::exporter::ExportId;
-use crate::exporter::lookup::Mode;
-use crate::exporter::volume::VolumeExport;
 use csnap_nbd_export::export::{Attempt, ErrorKind, Export, ExportError, Zeroing};
 use csnap_nbd_export::meter::Operation as Kind;
 use csnap_nbd_export::shell::space::{SpaceWait, retry};
 use csnap_nbd_export::shell::work::{Change, change_in_parts};
 use csnap_nbd_export::stall::Stall;
+use csnap_proto::limits::MULTI_BLOCK_BYTES;
+use csnap_storage::AlignedBuffer;
+use csnap_vhost::{Disk, Operation, Properties};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::exporter::ExportId;
+use crate::exporter::lookup::Mode;
+use crate::exporter::volume::VolumeExport;
 
 /// The serial number of a guest's disk: 20 hexadecimal digits, which is as many as virtio takes. Guests name their disks by it, so it
 /// must never change. It differs between pools because volume ids do.
@@ -111,7 +112,7 @@ impl Disk for ExportedDisk<'_> {
     }
 
     fn report_failed_queue(&self, why: Option<&str>) {
-        *self.failed_queue.lock().unwrap_or_else(PoisonError::into_inner) = why
+        *self.failed_queue.lock() = why
             .zip(self.export.meter())
             .map(|(why, meter)| meter.stalls.begin(Stall::FailedQueue(why.to_owned())));
     }

@@ -2,7 +2,7 @@
 //! under the cargo feature `canary`, which no release build has; without it every question is `false`.
 
 /// A rule to break.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::VariantArray)]
 pub enum Canary {
     /// Tell the destination to serve before it is durable at the source that it does no more.
     ActivateBeforeForward,
@@ -14,15 +14,5 @@ pub enum Canary {
     ShortenLeases,
 }
 
-impl Canary {
-    /// All of them, with the names by which they are chosen.
-    pub const ALL: [(Self, &'static str); 4] = [
-        (Self::ActivateBeforeForward, "activate-before-forward"),
-        (Self::ThawAfterForward, "thaw-after-forward"),
-        (Self::ApplyWhileFrozen, "apply-while-frozen"),
-        (Self::ShortenLeases, "shorten-leases"),
-    ];
-}
-
 /// The one rule that these lockspaces break: none, outside tests.
-pub type Broken = crate::broken::Broken<Canary>;
+pub type Broken = csnap_proto::canary::Broken<Canary>;

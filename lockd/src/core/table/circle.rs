@@ -138,7 +138,7 @@ impl<'a> Search<'a> {
             let lock = &table.locks[id];
             let place = self.place(lock.session.expect("orphans want nothing"));
             let mut before = in_the_way(lock, &holders);
-            if !lock.flags.has(Flags::NOORDER) {
+            if !lock.flags.contains(Flags::NOORDER) {
                 before.add_all(&ahead);
             }
             before.remove(place);
@@ -195,7 +195,7 @@ fn in_the_way(lock: &Lock, holders: &[Group; MODES.len()]) -> Group {
 
 /// Whether the wait makes its session wait for others.
 fn counts(lock: &Lock) -> bool {
-    !lock.flags.has(Flags::NODLCKWT)
+    !lock.flags.contains(Flags::NODLCKWT)
 }
 
 impl Table {

@@ -101,7 +101,7 @@ impl Table {
         if let Err(why) = crate::core::flags::check_unlock(flags) {
             return invalid(why).into();
         }
-        if lock.wanted.is_some() && !flags.has(Flags::FORCEUNLOCK) {
+        if lock.wanted.is_some() && !flags.contains(Flags::FORCEUNLOCK) {
             return LockReply::Busy.into();
         }
         let name = lock.resource.clone();

@@ -34,7 +34,7 @@ impl Table {
             Asked { id: None, wanted: mode, flags, converts: false, queued: false, broken: self.broken };
         let resource = self.resources.entry(name.clone()).or_default();
         let grantable = resource.grantable(&asked, &resource.held(&self.locks), &self.locks);
-        if grantable.is_none() && flags.has(Flags::NOQUEUE) {
+        if grantable.is_none() && flags.contains(Flags::NOQUEUE) {
             return self.would_block(&name, None, mode, flags);
         }
         let id = self.make_lock(session, name.clone(), owner);
@@ -120,7 +120,7 @@ impl Table {
             value == ValueChange::Keep,
             "whatever goes with a mode goes with a lower one: no write waits"
         );
-        if flags.has(Flags::NOQUEUE) {
+        if flags.contains(Flags::NOQUEUE) {
             return self.would_block(&name, Some(id), mode, flags);
         }
         let mut let_through = BTreeSet::new();
@@ -140,7 +140,7 @@ impl Table {
     fn wait_or_not(&mut self, session: SessionId, name: &str, asked: &Asked, told: Told) -> Outcome {
         let id = asked.id.expect("conversions are of locks");
         // After a demotion only the wanted mode will do: the alternative was for what it held.
-        let strict = Asked { flags: asked.flags.without(Flags::ALTPR | Flags::ALTCW), ..*asked };
+        let strict = Asked { flags: asked.flags.difference(Flags::ALTPR | Flags::ALTCW), ..*asked };
         let now = told.demoted && self.grantable(name, &strict).is_some();
         if now {
             return self.grant(id, asked.wanted, told).into();
@@ -169,22 +169,22 @@ impl Table {
         if !self.resources[name].is_conversion_deadlock(id, asked.wanted, asked.flags, &self.locks) {
             return Some(Told::default());
         }
-        if asked.flags.has(Flags::CONVDEADLK) {
+        if asked.flags.contains(Flags::CONVDEADLK) {
             self.demote(id);
             // Those that it kept waiting come first.
             *let_through = self.grant_conversions(name, effects);
             return Some(Told { demoted: true, ..Told::default() });
         }
-        asked.flags.has(Flags::NODLCKWT).then_some(Told { deadlock: true, ..Told::default() })
+        asked.flags.contains(Flags::NODLCKWT).then_some(Told { deadlock: true, ..Told::default() })
     }
 
     /// What the owner of a request that was just queued is told; `None`: it closes a circle and must not stay.
     fn judge_circle(&self, session: SessionId, id: LockId, flags: Flags) -> Option<Told> {
         // At the head of the queue it makes others wait for its session too: then any request of it may close a circle.
-        let others = flags.has(Flags::HEADQUE).then(|| self.counted_waits(session));
+        let others = flags.contains(Flags::HEADQUE).then(|| self.counted_waits(session));
         let asked = others.into_iter().flatten().chain([id]);
         let deadlock = !self.in_circles(asked, &mut Patience::default()).is_empty();
-        (!deadlock || flags.has(Flags::NODLCKWT)).then_some(Told { deadlock, ..Told::default() })
+        (!deadlock || flags.contains(Flags::NODLCKWT)).then_some(Told { deadlock, ..Told::default() })
     }
 
     /// Before somebody waits: holders that were told of more than of those who wait already looked, found nobody for it, and must
@@ -200,7 +200,7 @@ impl Table {
     fn would_block(&mut self, name: &str, id: Option<LockId>, mode: Mode, flags: Flags) -> Outcome {
         let mut notices = Vec::new();
         let in_the_way: Vec<LockId> = self.resources[name].in_the_way(id, mode, &self.locks).collect();
-        for holder in in_the_way.into_iter().filter(|_| flags.has(Flags::NOQUEUEBAST)) {
+        for holder in in_the_way.into_iter().filter(|_| flags.contains(Flags::NOQUEUEBAST)) {
             let lock = self.locks.get_mut(&holder).expect("granted locks are known");
             if lock.told < Some(mode) {
                 lock.told = Some(mode);

@@ -141,15 +141,15 @@ impl Resource {
     }
 
     fn may_have(&self, asked: &Asked, mode: Mode, own: Option<Mode>, held: &Held) -> bool {
-        if asked.flags.has(Flags::EXPEDITE) {
+        if asked.flags.contains(Flags::EXPEDITE) {
             return true;
         }
         if held.blocks(own, mode) {
             return false;
         }
         match (asked.converts, asked.queued) {
-            (true, false) => !asked.flags.has(Flags::QUECVT) || self.converting.is_empty(),
-            _ if asked.flags.has(Flags::NOORDER) => true,
+            (true, false) => !asked.flags.contains(Flags::QUECVT) || self.converting.is_empty(),
+            _ if asked.flags.contains(Flags::NOORDER) => true,
             (true, true) => self.converting.front().copied() == asked.id,
             (false, true) => self.converting.is_empty() && self.waiting.front().copied() == asked.id,
             (false, false) => {
@@ -170,7 +170,7 @@ impl Resource {
             queue.iter().enumerate().find_map(|(at, id)| {
                 let lock = &locks[id];
                 // Behind the first only those that mind no order have a chance.
-                if at > 0 && !lock.flags.has(Flags::NOORDER) {
+                if at > 0 && !lock.flags.contains(Flags::NOORDER) {
                     return None;
                 }
                 let wanted = lock.wanted.expect("queued locks want a mode");
@@ -202,7 +202,7 @@ impl Resource {
     /// Puts a request into its queue.
     pub(super) fn enqueue(&mut self, id: LockId, converts: bool, flags: Flags) {
         let queue = if converts { &mut self.converting } else { &mut self.waiting };
-        if flags.has(Flags::HEADQUE) { queue.push_front(id) } else { queue.push_back(id) }
+        if flags.contains(Flags::HEADQUE) { queue.push_front(id) } else { queue.push_back(id) }
     }
 
     /// Takes the lock out of every queue.

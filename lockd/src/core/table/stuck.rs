@@ -30,7 +30,7 @@ impl Conversion {
     /// the queue, or one of `others` that keeps a mode in its way.
     fn is_stuck(&self, before: &Conversions, others: &Conversions) -> bool {
         let keeps = |theirs| !compatible(self.held, theirs);
-        let ordered = !self.flags.has(Flags::NOORDER);
+        let ordered = !self.flags.contains(Flags::NOORDER);
         ordered && before.any(|_, theirs| keeps(theirs))
             || others.any(|held, theirs| !compatible(held, self.wanted) && keeps(theirs))
     }
@@ -66,7 +66,7 @@ impl Resource {
     ) -> bool {
         let held = locks[&id].granted.expect("only granted locks are converted");
         let others = Conversions::of(self.converting.iter().copied(), locks);
-        let before = if flags.has(Flags::HEADQUE) { Conversions::default() } else { others };
+        let before = if flags.contains(Flags::HEADQUE) { Conversions::default() } else { others };
         Conversion { held, wanted, flags }.is_stuck(&before, &others)
     }
 
@@ -76,7 +76,7 @@ impl Resource {
         let mut before = Conversions::default();
         self.converting.iter().copied().find(|id| {
             let conversion = Conversion::of(&locks[id]);
-            let willing = conversion.flags.has(Flags::CONVDEADLK) && conversion.held != Mode::Nl;
+            let willing = conversion.flags.contains(Flags::CONVDEADLK) && conversion.held != Mode::Nl;
             *others.count(&conversion) -= 1;
             let stuck = willing && conversion.is_stuck(&before, &others);
             *others.count(&conversion) += 1;

@@ -21,7 +21,7 @@ impl Model {
                 (false, true, true) => true,
                 (false, true, false) => o.place < lock.place,
             };
-            o.granted.is_some_and(closed) || before && !lock.flags.has(Flags::NOORDER)
+            o.granted.is_some_and(closed) || before && !lock.flags.contains(Flags::NOORDER)
         };
         let others = self.others(&lock.resource, lock.id).filter(in_the_way);
         others.filter_map(|o| o.session).filter(|other| Some(*other) != lock.session).collect()
@@ -29,7 +29,7 @@ impl Model {
 
     pub(super) fn counted(&self, session: SessionId) -> Vec<L> {
         let own = self.locks.iter().filter(|l| l.session == Some(session) && l.wanted.is_some());
-        own.filter(|l| !l.flags.has(Flags::NODLCKWT)).cloned().collect()
+        own.filter(|l| !l.flags.contains(Flags::NODLCKWT)).cloned().collect()
     }
 
     pub(super) fn comes_back(&self, session: SessionId, from: &[L]) -> bool {
@@ -49,7 +49,7 @@ impl Model {
 
     pub(super) fn closes_circle(&self, session: SessionId, id: LockId, flags: Flags) -> bool {
         let mut from = vec![self.lock(id).clone()];
-        if flags.has(Flags::HEADQUE) {
+        if flags.contains(Flags::HEADQUE) {
             from.extend(self.counted(session));
         }
         self.comes_back(session, &from)

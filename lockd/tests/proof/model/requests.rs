@@ -18,8 +18,9 @@ impl Model {
         owner: Option<Owner>,
     ) -> LockReply {
         let only_conversions = Flags::QUECVT | Flags::CONVDEADLK;
-        let expedite = flags.has(Flags::EXPEDITE) && (mode != Mode::Nl || flags.has(Flags::NOQUEUE));
-        if flags.has_any(only_conversions) || expedite || nonsense(flags) {
+        let expedite =
+            flags.contains(Flags::EXPEDITE) && (mode != Mode::Nl || flags.contains(Flags::NOQUEUE));
+        if flags.intersects(only_conversions) || expedite || nonsense(flags) {
             return invalid();
         }
         let before = self.seen(resource);
@@ -38,7 +39,7 @@ impl Model {
         };
         let id = lock.id;
         let chosen = self.choose(&lock, mode, flags, false);
-        if chosen.is_none() && flags.has(Flags::NOQUEUE) {
+        if chosen.is_none() && flags.contains(Flags::NOQUEUE) {
             return self.would_block(&lock, mode, flags);
         }
         self.last_lock += 1;
@@ -48,7 +49,7 @@ impl Model {
             None => {
                 self.wait(id, mode, flags);
                 let deadlock = self.closes_circle(session, id, flags);
-                if deadlock && !flags.has(Flags::NODLCKWT) {
+                if deadlock && !flags.contains(Flags::NODLCKWT) {
                     self.locks.retain(|l| l.id != id);
                     return LockReply::Deadlock;
                 }
@@ -70,11 +71,11 @@ impl Model {
     ) -> LockReply {
         let Some(lock) = self.own_lock(session, id) else { return invalid() };
         let (Some(from), None) = (lock.granted, lock.wanted) else { return LockReply::Busy };
-        let no_demotion = flags.has(Flags::CONVDEADLK | Flags::NOQUEUE);
-        if flags.has(Flags::EXPEDITE) || no_demotion || nonsense(flags) {
+        let no_demotion = flags.contains(Flags::CONVDEADLK | Flags::NOQUEUE);
+        if flags.contains(Flags::EXPEDITE) || no_demotion || nonsense(flags) {
             return invalid();
         }
-        if flags.has(Flags::QUECVT) && !queues_conversion(from, mode) {
+        if flags.contains(Flags::QUECVT) && !queues_conversion(from, mode) {
             return invalid();
         }
         if *value != ValueChange::Keep && !writes(from, mode) {
@@ -85,12 +86,12 @@ impl Model {
         let mut chosen = self.choose(&lock, mode, flags, false);
         let mut let_through = BTreeSet::new();
         if chosen.is_none() {
-            if flags.has(Flags::NOQUEUE) {
+            if flags.contains(Flags::NOQUEUE) {
                 return self.would_block(&lock, mode, flags);
             }
-            let place = if flags.has(Flags::HEADQUE) { i64::MIN } else { i64::MAX };
+            let place = if flags.contains(Flags::HEADQUE) { i64::MIN } else { i64::MAX };
             if self.never_ends(&lock, mode, flags, place) {
-                if flags.has(Flags::CONVDEADLK) {
+                if flags.contains(Flags::CONVDEADLK) {
                     told.demoted = true;
                     self.demote(id);
                     while let Some((next, mode, alternate)) =
@@ -100,7 +101,7 @@ impl Model {
                     }
                     let now = self.lock(id).clone();
                     chosen = self.may(&now, mode, flags, false).then_some((mode, false));
-                } else if flags.has(Flags::NODLCKWT) {
+                } else if flags.contains(Flags::NODLCKWT) {
                     told.deadlock = true;
                 } else {
                     return LockReply::Deadlock;
@@ -113,7 +114,7 @@ impl Model {
         } else {
             self.wait(id, mode, flags);
             let circle = self.closes_circle(session, id, flags);
-            if circle && !flags.has(Flags::NODLCKWT) {
+            if circle && !flags.contains(Flags::NODLCKWT) {
                 self.stop_waiting(id);
                 if told.demoted {
                     self.events.push((session, LockEvent::Demoted { lock: id }));
@@ -197,8 +198,8 @@ impl Model {
 
 /// Flags that do not go together, on any request.
 fn nonsense(flags: Flags) -> bool {
-    flags.has(Flags::FORCEUNLOCK)
-        || flags.has(Flags::NOQUEUEBAST) && !flags.has(Flags::NOQUEUE)
-        || flags.has(Flags::ALTPR | Flags::ALTCW)
-        || flags.has(Flags::NOQUEUE) && flags.has_any(Flags::HEADQUE | Flags::NODLCKWT)
+    flags.contains(Flags::FORCEUNLOCK)
+        || flags.contains(Flags::NOQUEUEBAST) && !flags.contains(Flags::NOQUEUE)
+        || flags.contains(Flags::ALTPR | Flags::ALTCW)
+        || flags.contains(Flags::NOQUEUE) && flags.intersects(Flags::HEADQUE | Flags::NODLCKWT)
 }

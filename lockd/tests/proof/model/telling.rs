@@ -12,7 +12,7 @@ use super::{L, Model, Seen};
 
 impl Model {
     pub(super) fn would_block(&mut self, lock: &L, mode: Mode, flags: Flags) -> LockReply {
-        if flags.has(Flags::NOQUEUEBAST) {
+        if flags.contains(Flags::NOQUEUEBAST) {
             for l in self.locks.iter_mut().filter(|l| l.resource == lock.resource && l.id != lock.id) {
                 if l.granted.is_some_and(|granted| !compatible(granted, mode)) && l.told < Some(mode) {
                     l.told = Some(mode);

@@ -16,7 +16,7 @@ use crate::shell::listen::Stream;
 /// No further reply is prepared beyond so many unsent bytes.
 pub(super) const UNSENT_BYTES_MAX: usize = 40 << 20;
 
-/// Replies are sent for this long, rather than handed over. An exporter of an older release cannot take them.
+/// Replies are sent for this long, rather than handed over.
 const SEND_FOR: Duration = Duration::from_millis(20);
 
 /// A client that stops in the middle of a large write, or has too many replies unread, is disconnected after this.

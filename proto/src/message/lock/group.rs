@@ -3,7 +3,6 @@
 //! Whoever does not lead answers [`FromLockd::NotLeader`](super::FromLockd::NotLeader) to anything but
 //! [`GroupRequest::Show`]. Asking again for what is done already is answered as done.
 
-use core::fmt;
 use core::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
@@ -12,14 +11,11 @@ use crate::ids::{Name, Term};
 use crate::limits::{LOCKD_ADDRESSES_MAX, LOCKD_REPLICAS_MAX, REASON_BYTES_MAX};
 
 /// A replica, which is a disk: a lockd whose disk was lost comes back under another number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display,
+)]
+#[display("{_0:016x}")]
 pub struct ReplicaNumber(pub u64);
-
-impl fmt::Display for ReplicaNumber {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
-    }
-}
 
 impl core::str::FromStr for ReplicaNumber {
     type Err = &'static str;

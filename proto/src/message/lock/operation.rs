@@ -253,7 +253,7 @@ fn check_resource(resource: &str) -> Result<(), &'static str> {
 }
 
 fn check_flags(flags: Flags) -> Result<(), &'static str> {
-    if flags.is_known() { Ok(()) } else { Err("an unknown flag") }
+    if Flags::all().contains(flags) { Ok(()) } else { Err("an unknown flag") }
 }
 
 fn check_value(value: &ValueChange) -> Result<(), &'static str> {

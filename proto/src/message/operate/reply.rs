@@ -1,7 +1,5 @@
 //! What the server answers to operators.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 #[cfg(doc)]
@@ -14,20 +12,10 @@ use crate::message::volume::{Geometry, Head, check_runs};
 use crate::units::{ChunkRange, ChunkSize, WallMillis};
 
 /// The blake3 of a volume's or snapshot's content, from its first byte to its last.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, derive_more::Display, derive_more::Debug)]
+#[display("{}", hex::encode(_0))]
+#[debug("ContentHash({self})")]
 pub struct ContentHash(pub [u8; 32]);
-
-impl fmt::Display for ContentHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
-}
-
-impl fmt::Debug for ContentHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ContentHash({self})")
-    }
-}
 
 /// Space that neighbouring snapshots hold together: it comes back when all of them are deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -333,12 +321,6 @@ impl Refusal {
     #[must_use]
     pub fn is_for_fencing(&self) -> bool {
         self.reason.ends_with(FENCING)
-    }
-
-    /// Whether the obstacle is a `+shared` attachment. The server counts one for a few seconds after its last connection has closed.
-    #[must_use]
-    pub fn is_for_shared_use(&self) -> bool {
-        self.kind == RefusalKind::Busy && self.reason.contains(crate::SHARED)
     }
 
     /// A refusal with its reason, cut to what a message may carry.

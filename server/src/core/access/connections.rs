@@ -15,8 +15,7 @@ use csnap_proto::{
 };
 
 use super::Access;
-use crate::core::turn::Turn;
-use crate::core::{CloseReason, Config, ConnId, Output};
+use crate::core::{CloseReason, Config, ConnId, Output, Turn};
 use crate::state::Attached;
 
 /// The client at the other end of a connection.

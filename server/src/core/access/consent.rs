@@ -8,8 +8,7 @@ use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::{Name, VolumeId};
 
 use super::Access;
-use crate::core::canary::Canary;
-use crate::core::turn::Turn;
+use crate::core::{Canary, Outcome, Turn};
 
 impl Access {
     /// The answer to a request that must not be carried out. `wanted` are its volumes, and `asker` is the node that sent it.
@@ -20,7 +19,7 @@ impl Access {
         wanted: &[VolumeId],
         asker: &Name,
         consent: Option<Consent>,
-    ) -> Option<Result<OperatorReply, Refusal>> {
+    ) -> Option<Outcome> {
         use OperatorRequest as R;
         let is_rollback = matches!(
             request,
@@ -58,7 +57,7 @@ impl Access {
     }
 
     /// A guest may have started between a rollback's request and its instant.
-    pub(crate) fn check_no_guest_has_come(&self, turn: &Turn, volume: VolumeId) -> Result<(), Refusal> {
+    pub(crate) fn check_no_guest_has_come(&self, turn: &Turn, volume: VolumeId) -> Outcome<()> {
         if turn.breaks(Canary::RollBackWithoutConsent) {
             return Ok(());
         }

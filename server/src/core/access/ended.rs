@@ -10,6 +10,8 @@ use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::volume::Identify;
 use csnap_proto::{InstanceId, SessionId};
 
+use crate::core::Outcome;
+
 /// Enough for the whole handshake timeout, at 800 sessions a second.
 const ENDED_MAX: usize = 8192;
 
@@ -40,7 +42,7 @@ impl Ended {
     }
 
     /// Refuses a session or process that is remembered.
-    pub(super) fn check(&self, identify: &Identify) -> Result<(), Refusal> {
+    pub(super) fn check(&self, identify: &Identify) -> Outcome<()> {
         let names = [Who::Session(identify.session), Who::Process(identify.instance)];
         names.iter().find_map(|who| self.answers.get(who)).cloned().map_or(Ok(()), Err)
     }

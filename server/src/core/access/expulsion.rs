@@ -5,15 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use csnap_proto::message::operate::{OperatorReply, Refusal};
 use csnap_proto::message::policy::Actor;
 use csnap_proto::{InstanceId, Name, SessionId, Term, VolumeId};
 use csnap_storage::Fate;
 
 use super::Access;
 use super::fencing::Cause;
-use crate::core::CloseReason;
-use crate::core::turn::Turn;
+use crate::core::{CloseReason, Outcome, Turn};
 use crate::state::{Attached, Record, Session};
 
 #[derive(Debug)]
@@ -24,7 +22,7 @@ pub(super) enum Step {
     Evict(VolumeId, Name),
     RememberDead(InstanceId),
     EndTerms(Vec<Term>),
-    Conclude(Cause, Result<OperatorReply, Refusal>),
+    Conclude(Cause, Outcome),
 }
 
 impl Access {
@@ -97,7 +95,7 @@ impl Access {
         }
     }
 
-    fn conclude(&mut self, turn: &mut Turn, cause: Cause, result: Result<OperatorReply, Refusal>) {
+    fn conclude(&mut self, turn: &mut Turn, cause: Cause, result: Outcome) {
         match (cause, result) {
             (Cause::Declared(key, node), Ok(done)) => {
                 for disk in self.disks_owned_on(turn, &node) {

@@ -15,9 +15,8 @@ use csnap_storage::{Fate, Run};
 
 use super::Access;
 use super::expulsion::Step;
-use crate::core::canary::Canary;
 use crate::core::turn::{Purpose, RequestKey, Turn};
-use crate::core::{Task, TaskDone, TaskId};
+use crate::core::{Canary, Outcome, Task, TaskDone, TaskId};
 use crate::state::{Attached, Session, Volume};
 
 /// What a server registers as with the storage.
@@ -240,7 +239,7 @@ impl Access {
     }
 
     /// Refuses a node that has a volume attached, or whose guest owns one. A fence ends only earlier servers, so also this server's node.
-    fn check_holds_nothing(&self, turn: &Turn, node: &Name) -> Result<(), Refusal> {
+    fn check_holds_nothing(&self, turn: &Turn, node: &Name) -> Outcome<()> {
         let holds = |of: &&Volume| {
             let mut holders = turn.state().writers_of(of.id).chain(turn.state().lender_of(of.id));
             holders.any(|holder| holder.node == *node) || self.has_owner_on(turn, (of.id, None), node)
@@ -256,7 +255,7 @@ impl Access {
 
     /// Refuses a node that is still connected, because the operator must mean another one. Right after a takeover, no node has
     /// reconnected yet.
-    fn check_lost(&self, turn: &Turn, node: &Name) -> Result<(), Refusal> {
+    fn check_lost(&self, turn: &Turn, node: &Name) -> Outcome<()> {
         let is_connected = |s: &&Session| s.node == *node && self.connection_of(s.id).is_some();
         if let Some(session) = turn.state().sessions().find(is_connected) {
             let reason = format!(
@@ -406,7 +405,7 @@ fn layers_shared_by(turn: &Turn, processes: &BTreeSet<InstanceId>) -> Vec<Layer>
 }
 
 /// A file whose lock the agent has not obtained may still get I/O from the dead process.
-fn check_looked_at(turn: &Turn, instance: InstanceId, looked_at: Vec<VolumeId>) -> Result<(), Refusal> {
+fn check_looked_at(turn: &Turn, instance: InstanceId, looked_at: Vec<VolumeId>) -> Outcome<()> {
     let looked_at: BTreeSet<VolumeId> = looked_at.into_iter().collect();
     let mut written =
         turn.state().sessions().filter(|s| s.instance == instance).filter_map(|s| s.attached.writes());

@@ -10,8 +10,7 @@ use csnap_proto::{FORCE, Generation, GuestId, InstanceId, Name, SessionId, Volum
 use super::Access;
 use super::connections::Peer;
 use super::owner_rules::migrates;
-use crate::core::canary::Canary;
-use crate::core::turn::Turn;
+use crate::core::{Canary, Outcome, Turn};
 use crate::state::{Attached, PolicyRecord, Record};
 
 impl Access {
@@ -22,7 +21,7 @@ impl Access {
         volume: VolumeId,
         writer: Option<Writer>,
         by: &Peer,
-    ) -> Result<OwnerReply, Refusal> {
+    ) -> Outcome<OwnerReply> {
         if turn.state().writer_of(volume).is_none_or(|writer| writer.instance != by.instance) {
             return Err(Refusal::new(
                 RefusalKind::NotFound,
@@ -38,7 +37,7 @@ impl Access {
         Ok(OwnerReply::Disks(Vec::from_iter(self.owned_disk(turn, (volume, None), Some(&by.node)))))
     }
 
-    fn check_unowned(&self, turn: &Turn, volume: VolumeId) -> Result<(), Refusal> {
+    fn check_unowned(&self, turn: &Turn, volume: VolumeId) -> Outcome<()> {
         let Some(owner) = self.ownership(turn, (volume, None)).owners.first() else { return Ok(()) };
         let name =
             self.name_of_disk(turn, (volume, None)).map(|target| target.to_string()).unwrap_or_default();
@@ -48,7 +47,7 @@ impl Access {
 
     /// The first write of a movable guest ends its migration: the guests that have written, or began to run before it, are stale
     /// from now on. A guest that still waits may be a destination that was started before its source.
-    fn on_guest_writes(&mut self, turn: &mut Turn, volume: VolumeId, id: GuestId) -> Result<(), Refusal> {
+    fn on_guest_writes(&mut self, turn: &mut Turn, volume: VolumeId, id: GuestId) -> Outcome<()> {
         let before = &self.ownership(turn, (volume, None)).owners;
         let Some(place) = before.iter().position(|owner| owner.id == id) else {
             return Err(Refusal::new(RefusalKind::Gone, "another guest has taken the volume over"));
@@ -165,7 +164,7 @@ impl Access {
         gets: VolumeId,
         exporter: InstanceId,
         node: &Name,
-    ) -> Result<(), Refusal> {
+    ) -> Outcome<()> {
         let Some(fence) = turn.state().policies().past_fence(exporter, had) else { return Ok(()) };
         let differs = (had, fence.generation) != (gets, self.ownership(turn, (gets, None)).generation);
         // A forced tool may work beside the guests of its own node.

@@ -10,9 +10,7 @@ use csnap_proto::message::volume::{Attach, FromServer, Identify};
 use csnap_proto::{InstanceId, RequestId, SHARED, Time, VolumeId};
 
 use super::Access;
-use crate::core::ByVolume;
-use crate::core::canary::Canary;
-use crate::core::turn::Turn;
+use crate::core::{ByVolume, Canary, Outcome, Turn};
 use crate::state::{Attached, Session};
 
 /// A client that asked for the volume keeps its turn for this long. It asks several times a second.
@@ -93,7 +91,7 @@ impl Access {
     }
 
     /// Refuses while `+shared` guests may have the volume open, and expect it unchanged.
-    pub(crate) fn check_free(&self, turn: &Turn, volume: VolumeId) -> Result<(), Refusal> {
+    pub(crate) fn check_free(&self, turn: &Turn, volume: VolumeId) -> Outcome<()> {
         if self.handovers.is_free(volume, turn.now()) {
             return Ok(());
         }

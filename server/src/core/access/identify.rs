@@ -10,8 +10,7 @@ use csnap_proto::{Epoch, Name, RequestId, SessionId, Target, VolumeId};
 use super::Access;
 use super::connections::Peer;
 use super::owner_rules::Act;
-use crate::core::turn::Turn;
-use crate::core::{CloseReason, ConnId};
+use crate::core::{CloseReason, ConnId, Outcome, Turn};
 use crate::state::{Attached, Session};
 
 /// A client whose `Identify` was accepted.
@@ -114,7 +113,7 @@ impl Access {
     }
 
     /// Returns what the session has attached, or may attach.
-    fn admit(&self, turn: &Turn, identify: &Identify) -> Result<Attached, Refusal> {
+    fn admit(&self, turn: &Turn, identify: &Identify) -> Outcome<Attached> {
         if let Some(known) = turn.state().session(identify.session) {
             let same = known.secret == identify.secret;
             return if same { Ok(known.attached) } else { Err(denied()) };
@@ -158,7 +157,7 @@ impl Access {
     }
 
     /// Whether a new session may write a volume.
-    fn admit_writer(&self, turn: &Turn, volume: VolumeId, identify: &Identify) -> Result<Attached, Refusal> {
+    fn admit_writer(&self, turn: &Turn, volume: VolumeId, identify: &Identify) -> Outcome<Attached> {
         let gone = || Refusal::new(RefusalKind::NotFound, "the volume no longer exists");
         let of = turn.state().volume(volume).ok_or_else(gone)?;
         let name = &of.name;
@@ -202,7 +201,7 @@ impl Access {
         volume: VolumeId,
         name: &Name,
         node: &Name,
-    ) -> Result<Attached, Refusal> {
+    ) -> Outcome<Attached> {
         let attached = Attached::Multi(volume);
         // A node has one session, so that an old exporter's writes in flight cannot overtake the guest's resent writes.
         let in_the_way = |writer: &&Session| writer.attached != attached || writer.node == *node;
@@ -270,7 +269,7 @@ impl Access {
 }
 
 /// Only the importing process may attach a volume that is being imported.
-fn check_import(turn: &Turn, volume: VolumeId, identify: &Identify) -> Result<(), Refusal> {
+fn check_import(turn: &Turn, volume: VolumeId, identify: &Identify) -> Outcome<()> {
     let importer = turn.state().volume(volume).and_then(|v| v.importer).and_then(|s| turn.state().session(s));
     match importer {
         Some(importer) if importer.instance != identify.instance => Err(Refusal::new(
@@ -294,7 +293,7 @@ fn geometry(turn: &Turn, volume: VolumeId, epoch: Option<Epoch>) -> Option<Geome
 }
 
 /// Only the process that rolls a volume back may attach it meanwhile.
-fn check_restored(turn: &Turn, volume: VolumeId, identify: &Identify) -> Result<(), Refusal> {
+fn check_restored(turn: &Turn, volume: VolumeId, identify: &Identify) -> Outcome<()> {
     let blocked = turn.state().volume(volume).filter(|v| v.restoring.is_some());
     let Some(volume) = blocked else { return Ok(()) };
     let mine = turn.restorer_of(volume).is_some_and(|by| by.instance == identify.instance);

@@ -45,8 +45,7 @@ use self::lost_nodes::LostNodes;
 pub(crate) use self::owner_rules::Act;
 use self::suspension::Suspensions;
 pub(crate) use self::suspension::why_suspended;
-use super::turn::Turn;
-use super::{ByVolume, TaskId};
+use super::{ByVolume, TaskId, Turn};
 
 pub(super) struct Access {
     connections: Connections,

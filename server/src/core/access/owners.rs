@@ -18,9 +18,8 @@ use csnap_proto::{Generation, GuestId, Name, Target, VolumeId};
 use super::Access;
 use super::connections::Peer;
 use super::owner_rules::{Act, Denial, admit, spans_nodes};
-use crate::core::ConnId;
-use crate::core::canary::Canary;
 use crate::core::turn::{Turn, page_of};
+use crate::core::{Canary, ConnId, Outcome};
 use crate::state::{PolicyRecord, Record, Session};
 
 impl Access {
@@ -30,7 +29,7 @@ impl Access {
         conn: ConnId,
         peer: &Peer,
         request: OwnerRequest,
-    ) -> Result<OperatorReply, Refusal> {
+    ) -> Outcome {
         let reply = match request {
             OwnerRequest::Own { disk, owner, generation } => self.own(turn, disk, owner, generation)?,
             OwnerRequest::Renew { after } => {
@@ -82,7 +81,7 @@ impl Access {
         disk: ObjectId,
         guest: Owner,
         known: Option<Generation>,
-    ) -> Result<OwnerReply, Refusal> {
+    ) -> Outcome<OwnerReply> {
         self.leases.on_node_renewed(&guest.node, turn.now());
         let gone = || Refusal::new(RefusalKind::Gone, "the volume or snapshot was deleted");
         let target = self.name_of_disk(turn, disk).ok_or_else(gone)?;
@@ -134,7 +133,7 @@ impl Access {
     }
 
     /// Begins to take a volume from lost nodes. Refuses a guest that could not attach it yet.
-    fn make_way_for(&mut self, turn: &mut Turn, volume: VolumeId, guest: &Owner) -> Result<(), Refusal> {
+    fn make_way_for(&mut self, turn: &mut Turn, volume: VolumeId, guest: &Owner) -> Outcome<()> {
         self.take_from_lost_nodes(turn, volume, &guest.node);
         let of = turn.state().volume(volume).expect("the caller looked it up");
         if of.restoring.is_some() {
@@ -167,7 +166,7 @@ impl Access {
     }
 
     /// Refuses what the disk's owners do not allow.
-    pub(crate) fn check_owners(&self, turn: &Turn, disk: ObjectId, act: Act) -> Result<(), Refusal> {
+    pub(crate) fn check_owners(&self, turn: &Turn, disk: ObjectId, act: Act) -> Outcome<()> {
         let is_movable =
             self.ownership(turn, disk).owners.iter().any(|owner| owner.access == AccessMode::Movable);
         let is_served = turn.state().holder_of(disk.0).is_some()
@@ -214,7 +213,7 @@ impl Access {
     }
 
     /// Turns [`Attach::Owned`] or [`Attach::Tool`] into the attach of the volume's current name. Refuses a new session for a guest that is no owner.
-    pub(super) fn resolve_owned(&mut self, turn: &Turn, identify: &mut Identify) -> Result<(), Refusal> {
+    pub(super) fn resolve_owned(&mut self, turn: &Turn, identify: &mut Identify) -> Outcome<()> {
         let (volume, access, owners) = match &identify.attach {
             Attach::Owned { volume, access, owners } => (volume, access, &owners[..]),
             Attach::Tool { volume, access, .. } => (volume, access, &[][..]),

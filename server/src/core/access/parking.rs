@@ -7,7 +7,7 @@ use csnap_proto::message::volume::{Attach, FromServer, Identify};
 use csnap_proto::{InstanceId, RequestId, VolumeId};
 
 use super::Access;
-use crate::core::turn::Turn;
+use crate::core::{Outcome, Turn};
 
 /// A receiver gets this long to sync and park its data. After that, those who want its volume are refused.
 const PARK_WITHIN: Duration = Duration::from_secs(10);
@@ -16,7 +16,7 @@ const PARK_WITHIN: Duration = Duration::from_secs(10);
 const ASKS_AGAIN_WITHIN: Duration = Duration::from_secs(2);
 
 impl Access {
-    pub(super) fn make_receiver_park(&mut self, turn: &mut Turn, identify: &Identify) -> Result<(), Refusal> {
+    pub(super) fn make_receiver_park(&mut self, turn: &mut Turn, identify: &Identify) -> Outcome<()> {
         let (Attach::Writer(name) | Attach::InTurn(name) | Attach::Multi(name)) = &identify.attach else {
             return Ok(());
         };
@@ -36,7 +36,7 @@ impl Access {
         volume: VolumeId,
         asker: InstanceId,
         interrupts: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Outcome<()> {
         let Some((of, restoring)) = turn.state().volume(volume).and_then(|of| Some((of, of.restoring?)))
         else {
             return Ok(());

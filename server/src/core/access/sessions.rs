@@ -13,8 +13,8 @@ use csnap_proto::{Epoch, FreeBatchId, MULTI, RequestId, SHARED, SessionId, Volum
 
 use super::Access;
 use super::connections::Peer;
-use crate::core::ConnId;
 use crate::core::turn::{News, Turn};
+use crate::core::{ConnId, Outcome};
 use crate::state::{Attached, Record, Session, Volume};
 
 /// An absent operator's session is kept this long, in case it sends a request again.
@@ -57,7 +57,7 @@ impl Access {
     }
 
     /// An operator's session is recorded with its first change, so queries write nothing to the journal.
-    pub(crate) fn open_operator_session(&self, turn: &mut Turn, peer: &Peer) -> Result<(), Refusal> {
+    pub(crate) fn open_operator_session(&self, turn: &mut Turn, peer: &Peer) -> Outcome<()> {
         if turn.state().session(peer.session).is_some() {
             return Ok(());
         }
@@ -155,7 +155,7 @@ impl Access {
     }
 
     /// Refuses if a delete would take the snapshot from a reader. One that has clones stays for its readers too.
-    pub(crate) fn check_unread(&self, turn: &Turn, volume: VolumeId, epoch: Epoch) -> Result<(), Refusal> {
+    pub(crate) fn check_unread(&self, turn: &Turn, volume: VolumeId, epoch: Epoch) -> Outcome<()> {
         let guests = &self.ownership(turn, (volume, Some(epoch))).owners;
         let guest = guests.iter().find(|guest| !self.leases.is_node_silent(&guest.node, turn.now()));
         let readers: Vec<String> = turn

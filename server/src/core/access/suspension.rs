@@ -13,8 +13,7 @@ use csnap_proto::message::volume::{Attach, FromServer, Identify};
 use csnap_proto::{RequestId, Time, VolumeId};
 
 use super::Access;
-use crate::core::ByVolume;
-use crate::core::turn::Turn;
+use crate::core::{ByVolume, Outcome, Turn};
 use crate::state::{Attached, Session, Volume};
 
 /// After an operator's request, the lender cannot take the volume back for this long. The rollback begins within milliseconds.
@@ -64,7 +63,7 @@ impl Access {
         turn: &Turn,
         volume: VolumeId,
         identify: &Identify,
-    ) -> Result<Attached, Refusal> {
+    ) -> Outcome<Attached> {
         let writer = turn.state().writer_of(volume).map(|writer| (writer.instance, writer.attached));
         if writer == Some((identify.instance, Attached::Writer(volume)))
             && turn.state().lender_of(volume).is_none()
@@ -79,12 +78,7 @@ impl Access {
 
     /// Refuses any writer but the lender, and the lender too while the rollback is about to begin. [`Self::check_restored`]
     /// takes over during the rollback.
-    pub(super) fn check_not_suspended(
-        &self,
-        turn: &Turn,
-        of: &Volume,
-        identify: &Identify,
-    ) -> Result<(), Refusal> {
+    pub(super) fn check_not_suspended(&self, turn: &Turn, of: &Volume, identify: &Identify) -> Outcome<()> {
         let takes_back = matches!(identify.attach, Attach::Lent(_));
         match turn.state().lender_of(of.id) {
             Some(lender) if takes_back && lender.instance == identify.instance => {

@@ -8,8 +8,7 @@ use csnap_proto::message::volume::{Attach, Identify};
 use csnap_proto::{FORCE, Name, SHARED, VolumeId};
 
 use super::Access;
-use crate::core::canary::Canary;
-use crate::core::turn::Turn;
+use crate::core::{Canary, Outcome, Turn};
 
 /// The first [`Attach::Tool`] of a session.
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +31,7 @@ impl Access {
         turn: &mut Turn,
         tool: ToolAttach,
         node: &Name,
-    ) -> Result<(), Refusal> {
+    ) -> Outcome<()> {
         let ToolAttach { volume, access, need } = tool;
         let objects = |owner: &&Owner| {
             owner.node != *node && (owner.access, access) != (AccessMode::Multi, AccessMode::Multi)

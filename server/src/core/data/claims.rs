@@ -11,22 +11,13 @@ use csnap_proto::limits::CHUNKS_PER_PAGE;
 use csnap_proto::message::volume::{Claim, ClaimMode};
 use csnap_proto::{ChunkRange, RequestId, SessionId, VolumeId};
 
-use super::Data;
-use crate::core::access::Access;
-use crate::core::canary::Canary;
-use crate::core::turn::Turn;
-use crate::core::{CloseReason, ConnId};
+use super::{Call, Data};
+use crate::core::{Access, Canary, CloseReason, ConnId, Turn};
 use crate::state::Attached;
 
 impl Data {
-    pub(crate) fn on_claim(
-        &mut self,
-        turn: &mut Turn,
-        access: &Access,
-        conn: ConnId,
-        claim: Claim,
-        mode: ClaimMode,
-    ) {
+    pub(crate) fn on_claim(&mut self, call: Call, claim: Claim, mode: ClaimMode) {
+        let Call { turn, access, conn, .. } = call;
         let Some((volume, session)) = claimant(turn, access, conn) else { return };
         if !self.claims.ask(volume, claim, session, mode) {
             return turn.disconnect(conn, Some(CloseReason::Claims));
@@ -34,20 +25,16 @@ impl Data {
         self.give_claim(turn, access, volume, claim);
     }
 
-    pub(crate) fn on_unclaim(&mut self, turn: &mut Turn, access: &Access, conn: ConnId, claim: Claim) {
+    pub(crate) fn on_unclaim(&mut self, call: Call, claim: Claim) {
+        let Call { turn, access, conn, .. } = call;
         let Some((volume, session)) = claimant(turn, access, conn) else { return };
         self.claims.remove(volume, claim, session);
         self.give_claim(turn, access, volume, claim);
     }
 
     /// A reconnected writer reports its claims. Any other claim never reached it, or was returned on the old connection.
-    pub(crate) fn on_reclaim(
-        &mut self,
-        turn: &mut Turn,
-        access: &Access,
-        conn: ConnId,
-        claims: Vec<(Claim, ClaimMode)>,
-    ) {
+    pub(crate) fn on_reclaim(&mut self, call: Call, claims: Vec<(Claim, ClaimMode)>) {
+        let Call { turn, access, conn, .. } = call;
         let Some((volume, session)) = claimant(turn, access, conn) else { return };
         self.claims.report(volume, session, claims.into_iter().collect());
         self.give_claims(turn, access, volume);

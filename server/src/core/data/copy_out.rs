@@ -12,9 +12,8 @@ use csnap_proto::{BLOCKS_PER_ARENA, Chunk, ChunkRange, ChunkSize, Epoch, Locatio
 
 use super::Data;
 use super::grants::Job;
-use crate::core::canary::Canary;
 use crate::core::turn::{Turn, Work};
-use crate::core::{CopyError, CopyId, CopyOut, Output};
+use crate::core::{Canary, CopyError, CopyId, CopyOut, Output};
 use crate::state::{Kept, NeedSpace, Record, Sharing, SupersededRun};
 
 /// The progress of [`Data::start_copies`] within one turn.

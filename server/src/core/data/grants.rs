@@ -10,12 +10,9 @@ use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{Chunk, ChunkRange, Epoch, RequestId, StoreExtent, VolumeId};
 
-use super::Data;
 use super::waiting::{QueryId, Waiting};
-use crate::core::access::Access;
-use crate::core::canary::Canary;
-use crate::core::turn::Turn;
-use crate::core::{ConnId, CopyId};
+use super::{Call, Data};
+use crate::core::{Canary, ConnId, CopyId, Turn};
 use crate::state::Sharing;
 
 /// The most copy-outs in flight, over all volumes. A copy-out from a hanging device keeps its slot.
@@ -111,14 +108,8 @@ impl Grants {
 }
 
 impl Data {
-    pub(crate) fn on_query_write(
-        &mut self,
-        turn: &mut Turn,
-        access: &Access,
-        conn: ConnId,
-        id: RequestId,
-        ranges: Vec<ChunkRange>,
-    ) {
+    pub(crate) fn on_query_write(&mut self, call: Call, ranges: Vec<ChunkRange>) {
+        let Call { turn, access, conn, id } = call;
         let Some(volume) = access.writes_to(conn) else {
             return turn.refuse(conn, id, RefusalKind::Invalid, "this session does not write a volume");
         };

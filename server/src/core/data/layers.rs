@@ -7,21 +7,13 @@ use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
 use csnap_proto::message::volume::{Extent, FromServer};
 use csnap_proto::{ChunkRange, Epoch, InstanceId, RequestId, VolumeId};
 
-use super::Data;
-use crate::core::ConnId;
-use crate::core::access::Access;
-use crate::core::turn::Turn;
+use super::{Call, Data};
+use crate::core::{Access, ConnId, Outcome, Turn};
 use crate::state::{Attached, Record};
 
 impl Data {
-    pub(crate) fn on_query_map(
-        &self,
-        turn: &mut Turn,
-        access: &Access,
-        conn: ConnId,
-        id: RequestId,
-        ranges: &[ChunkRange],
-    ) {
+    pub(crate) fn on_query_map(&self, call: Call, ranges: &[ChunkRange]) {
+        let Call { turn, access, conn, id } = call;
         let Some(volume) = layered_writer(turn, access, conn, id) else { return };
         if !turn.are_inside(volume, ranges) {
             return turn.refuse(conn, id, RefusalKind::Invalid, "a range beyond the end of the volume");
@@ -30,14 +22,8 @@ impl Data {
         turn.send(conn, id, FromServer::Map { extents });
     }
 
-    pub(crate) fn on_query_unmapped(
-        &self,
-        turn: &mut Turn,
-        access: &Access,
-        conn: ConnId,
-        id: RequestId,
-        range: ChunkRange,
-    ) {
+    pub(crate) fn on_query_unmapped(&self, call: Call, range: ChunkRange) {
+        let Call { turn, access, conn, id } = call;
         let extents = self.unmapped(turn, access, conn, range).into_iter().collect();
         turn.send(conn, id, FromServer::Map { extents });
     }
@@ -57,15 +43,8 @@ impl Data {
         }
     }
 
-    pub(crate) fn on_commit(
-        &self,
-        turn: &mut Turn,
-        access: &Access,
-        conn: ConnId,
-        id: RequestId,
-        epoch: Epoch,
-        raised: Vec<ChunkRange>,
-    ) {
+    pub(crate) fn on_commit(&self, call: Call, epoch: Epoch, raised: Vec<ChunkRange>) {
+        let Call { turn, access, conn, id } = call;
         let Some(volume) = layered_writer(turn, access, conn, id) else { return };
         if !self.may_copy_up(access, conn, &raised) {
             return turn.refuse(conn, id, RefusalKind::Invalid, "copy-up without a claim on the chunks");
@@ -84,7 +63,7 @@ impl Data {
         volume: VolumeId,
         epoch: Epoch,
         raised: Vec<ChunkRange>,
-    ) -> Result<OperatorReply, Refusal> {
+    ) -> Outcome {
         // A multi-writer commits each write before it acknowledges it, and so has no redo file.
         let alone =
             turn.state().writer_of(volume).filter(|session| session.attached == Attached::Writer(volume));
@@ -108,12 +87,7 @@ fn layered_writer(turn: &mut Turn, access: &Access, conn: ConnId, id: RequestId)
     volume
 }
 
-fn commit_copy_ups(
-    turn: &mut Turn,
-    volume: VolumeId,
-    epoch: Epoch,
-    raised: Vec<ChunkRange>,
-) -> Result<(), Refusal> {
+fn commit_copy_ups(turn: &mut Turn, volume: VolumeId, epoch: Epoch, raised: Vec<ChunkRange>) -> Outcome<()> {
     if turn.state().volume(volume).is_none_or(|v| v.epoch != epoch) || !turn.are_inside(volume, &raised) {
         let reason = "copy-up in another epoch, or beyond the end of the volume";
         return Err(Refusal::new(RefusalKind::Invalid, reason));

@@ -16,12 +16,9 @@ use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::message::volume::{PAGE_BITS_BYTES, UniquePage};
 use csnap_proto::{Chunk, ChunkRange, ReadId, RequestId, SessionId, VolumeId};
 
-use super::Data;
 use super::marks::Marks;
-use crate::core::access::Access;
-use crate::core::canary::Canary;
-use crate::core::turn::Turn;
-use crate::core::{CloseReason, ConnId};
+use super::{Call, Data};
+use crate::core::{Access, Canary, CloseReason, ConnId, Turn};
 use crate::state::State;
 
 #[derive(Debug, Default)]
@@ -94,15 +91,8 @@ impl Data {
         self.locks.uploads.insert(session, had);
     }
 
-    pub(crate) fn on_upload(
-        &mut self,
-        turn: &mut Turn,
-        access: &Access,
-        conn: ConnId,
-        id: RequestId,
-        read: ReadId,
-        ranges: Vec<ChunkRange>,
-    ) {
+    pub(crate) fn on_upload(&mut self, call: Call, read: ReadId, ranges: Vec<ChunkRange>) {
+        let Call { turn, access, conn, id } = call;
         let Some((volume, session)) = locker(turn, access, conn, id) else { return };
         let is_known = self.locks.uploads.get_mut(&session).map(|had| had.remove(&read));
         if is_known.is_none_or(|is_known| !is_known && self.locks.held.is_full(session)) {
@@ -113,7 +103,8 @@ impl Data {
         self.locks.held.make(session, read, volume, ranges);
     }
 
-    pub(crate) fn on_upload_done(&mut self, turn: &mut Turn, access: &Access, conn: ConnId, id: RequestId) {
+    pub(crate) fn on_upload_done(&mut self, call: Call) {
+        let Call { turn, access, conn, id } = call;
         let Some((volume, session)) = locker(turn, access, conn, id) else { return };
         if let Some(over) = self.locks.uploads.remove(&session) {
             for read in over {
@@ -125,14 +116,8 @@ impl Data {
     }
 
     /// Message 3 of the three-message read.
-    pub(crate) fn on_end_snapshot_read(
-        &mut self,
-        turn: &mut Turn,
-        access: &Access,
-        conn: ConnId,
-        id: RequestId,
-        read: ReadId,
-    ) {
+    pub(crate) fn on_end_snapshot_read(&mut self, call: Call, read: ReadId) {
+        let Call { turn, access, conn, id } = call;
         let Some((volume, session)) = locker(turn, access, conn, id) else { return };
         if self.locks.held.take(session, read) {
             self.grant_withheld(turn, volume);

@@ -19,7 +19,7 @@ mod reads;
 mod waiting;
 
 use csnap_proto::message::volume::ToServer;
-use csnap_proto::{ChunkRange, Epoch, SessionId, VolumeId};
+use csnap_proto::{ChunkRange, Epoch, RequestId, SessionId, VolumeId};
 
 pub(crate) use self::claim_table::Claims;
 pub(crate) use self::copy_out::CopyRound;
@@ -27,11 +27,17 @@ pub use self::grants::COPIES_IN_FLIGHT_MAX;
 use self::grants::{Grants, pages_of};
 pub(crate) use self::locks::Locks;
 use self::marks::Marks;
-use super::ConnId;
 use super::access::{Access, Admitted};
-use super::canary::Canary;
-use super::turn::Turn;
+use super::{Canary, ConnId, Turn};
 use crate::state::{Attached, Record};
+
+/// A client's request, with the parts that answering it needs.
+pub(super) struct Call<'a> {
+    pub(super) turn: &'a mut Turn,
+    pub(super) access: &'a Access,
+    pub(super) conn: ConnId,
+    pub(super) id: RequestId,
+}
 
 pub(super) struct Data {
     grants: Grants,

@@ -11,11 +11,8 @@ use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::message::volume::{Extent, FromServer, Place};
 use csnap_proto::{ChunkRange, Epoch, ReadId, RequestId, SessionId, VolumeId};
 
-use super::Data;
-use crate::core::ConnId;
-use crate::core::access::Access;
-use crate::core::canary::Canary;
-use crate::core::turn::Turn;
+use super::{Call, Data};
+use crate::core::{Access, Canary, ConnId, Turn};
 
 /// A session that reads a snapshot.
 struct Reader {
@@ -26,15 +23,8 @@ struct Reader {
 }
 
 impl Data {
-    pub(crate) fn on_query_snapshot_read(
-        &mut self,
-        turn: &mut Turn,
-        access: &Access,
-        conn: ConnId,
-        id: RequestId,
-        read: ReadId,
-        ranges: &[ChunkRange],
-    ) {
+    pub(crate) fn on_query_snapshot_read(&mut self, call: Call, read: ReadId, ranges: &[ChunkRange]) {
+        let Call { turn, access, conn, id } = call;
         let Some(Reader { volume, epoch, locks_as }) = reader(turn, access, conn, id) else { return };
         let chunks = turn
             .state()
@@ -77,14 +67,8 @@ impl Data {
         fits
     }
 
-    pub(crate) fn on_finish_snapshot_read(
-        &mut self,
-        turn: &mut Turn,
-        access: &Access,
-        conn: ConnId,
-        id: RequestId,
-        read: ReadId,
-    ) {
+    pub(crate) fn on_finish_snapshot_read(&mut self, call: Call, read: ReadId) {
+        let Call { turn, access, conn, id } = call;
         if reader(turn, access, conn, id).is_none() {
             return;
         }

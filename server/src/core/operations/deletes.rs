@@ -15,10 +15,8 @@ use csnap_proto::{Epoch, Name, RequestId, Target, VolumeId};
 
 use super::Operations;
 use crate::core::access::{Access, Act};
-use crate::core::data::Data;
-use crate::core::space::Space;
 use crate::core::turn::{RequestKey, Turn, Work};
-use crate::core::{ByVolume, Output};
+use crate::core::{ByVolume, Lower, Outcome, Output};
 use crate::state::{Origin, Record, Session, Volume};
 
 /// The most [work](crate::state::State::cost_of_delete) that one request may cause: a few milliseconds, here and on each
@@ -26,40 +24,28 @@ use crate::state::{Origin, Record, Session, Volume};
 const COST_PER_REQUEST_MAX: usize = 2048;
 
 impl Operations {
-    pub(super) fn delete_volume(
-        &self,
-        turn: &mut Turn,
-        access: &Access,
-        data: &Data,
-        name: &Name,
-    ) -> Result<OperatorReply, Refusal> {
-        let id = turn.volume_id(name)?;
-        self.check_deletable(turn, access, id, false)?;
-        Ok(self.remove_or_defer_volume(turn, access, data, name, id))
+    pub(super) fn delete_volume(&self, lower: &mut Lower, name: &Name) -> Outcome {
+        let id = lower.turn.volume_id(name)?;
+        self.check_deletable(lower, id, false)?;
+        Ok(self.remove_or_defer_volume(lower, name, id))
     }
 
     /// The volume is renamed, and removed with its last snapshot.
-    pub(crate) fn delete_keeping_snapshots(
-        &self,
-        turn: &mut Turn,
-        access: &Access,
-        data: &Data,
-        name: &Name,
-    ) -> Result<OperatorReply, Refusal> {
-        let id = turn.volume_id(name)?;
-        if turn.kept_snapshots(id).next().is_none() {
-            return self.delete_volume(turn, access, data, name);
+    pub(crate) fn delete_keeping_snapshots(&self, lower: &mut Lower, name: &Name) -> Outcome {
+        let id = lower.turn.volume_id(name)?;
+        if lower.turn.kept_snapshots(id).next().is_none() {
+            return self.delete_volume(lower, name);
         }
-        if self.check_unused(turn, access, id)?.origin != Origin::Pool {
+        if self.check_unused(&lower.turn, &lower.access, id)?.origin != Origin::Pool {
             let reason =
                 format!("the snapshots of {name} need its adopted origin, so they cannot outlive it");
             return Err(Refusal::new(RefusalKind::Invalid, reason));
         }
-        Ok(self.remove_or_defer_volume(turn, access, data, name, id))
+        Ok(self.remove_or_defer_volume(lower, name, id))
     }
 
     /// Refuses to delete a volume for any reason but the snapshots that it has.
-    fn check_unused<'a>(&self, turn: &'a Turn, access: &Access, id: VolumeId) -> Result<&'a Volume, Refusal> {
+    fn check_unused<'a>(&self, turn: &'a Turn, access: &Access, id: VolumeId) -> Outcome<&'a Volume> {
         let volume = turn.state().volume(id).expect("the caller looked it up");
         if let Some(holder) = turn.state().holder_of(id) {
             return Err(access.held_by(turn, volume.name.as_str(), holder));
@@ -80,13 +66,8 @@ impl Operations {
     }
 
     /// Refuses unless the volume can be deleted; with `recursive`, together with all its snapshots.
-    pub(crate) fn check_deletable(
-        &self,
-        turn: &Turn,
-        access: &Access,
-        id: VolumeId,
-        recursive: bool,
-    ) -> Result<(), Refusal> {
+    pub(crate) fn check_deletable(&self, lower: &Lower, id: VolumeId, recursive: bool) -> Outcome<()> {
+        let Lower { turn, access, .. } = lower;
         let volume = self.check_unused(turn, access, id)?;
         let (name, busy) = (&volume.name, |reason| Err(Refusal::new(RefusalKind::Busy, reason)));
         match turn.kept_snapshots(id).count() {
@@ -124,20 +105,20 @@ impl Operations {
     /// A volume that has snapshots is removed with the last of them.
     pub(crate) fn remove_or_defer_volume(
         &self,
-        turn: &mut Turn,
-        access: &Access,
-        data: &Data,
+        lower: &mut Lower,
         name: &Name,
         id: VolumeId,
     ) -> OperatorReply {
-        assert!(turn.state().writer_of(id).is_none(), "a volume is not deleted under a writer");
-        self.unblock_for_delete(turn, id);
-        if turn.state().snapshot_count(id) == 0 {
-            turn.record(Record::VolumeDelete { volume: id });
+        assert!(lower.turn.state().writer_of(id).is_none(), "a volume is not deleted under a writer");
+        self.unblock_for_delete(&mut lower.turn, id);
+        if lower.turn.state().snapshot_count(id) == 0 {
+            lower.turn.record(Record::VolumeDelete { volume: id });
             return OperatorReply::Done;
         }
-        turn.record(Record::VolumeDoom { volume: id, name: self.name_of_deleted(turn, name, id) });
-        OperatorReply::Volume(self.volume_info(turn, access, data, id))
+        lower
+            .turn
+            .record(Record::VolumeDoom { volume: id, name: self.name_of_deleted(&lower.turn, name, id) });
+        OperatorReply::Volume(self.volume_info(lower, id))
     }
 
     pub(crate) fn name_of_deleted(&self, turn: &Turn, name: &Name, id: VolumeId) -> Name {
@@ -148,71 +129,59 @@ impl Operations {
         turn.state().volume_by_name(name).is_some() || self.names.contains(name)
     }
 
-    pub(super) fn delete_snapshot(
-        &self,
-        turn: &mut Turn,
-        access: &Access,
-        data: &mut Data,
-        target: &Target,
-        force: bool,
-    ) -> Result<OperatorReply, Refusal> {
-        let (volume, epoch) = turn.any_snapshot_id(target)?;
-        turn.check_not_trashed(volume)?;
-        turn.check_not_held(volume, Some(epoch))?;
+    pub(super) fn delete_snapshot(&self, lower: &mut Lower, target: &Target, force: bool) -> Outcome {
+        let (volume, epoch) = lower.turn.any_snapshot_id(target)?;
+        lower.turn.check_not_trashed(volume)?;
+        lower.turn.check_not_held(volume, Some(epoch))?;
         if !force {
-            access
-                .check_unread(turn, volume, epoch)
+            lower
+                .access
+                .check_unread(&lower.turn, volume, epoch)
                 .map_err(|refusal| Refusal::new(refusal.kind, refusal.reason + ", or use --force"))?;
         }
-        if let Some(refusal) = self.refuse_restored_from(turn, volume, epoch) {
+        if let Some(refusal) = self.refuse_restored_from(&lower.turn, volume, epoch) {
             return Err(refusal);
         }
-        if turn.state().is_needed(volume, epoch) && turn.state().is_doomed(volume, epoch) {
-            return Err(turn.goes_with_clones(target, volume, epoch));
+        if lower.turn.state().is_needed(volume, epoch) && lower.turn.state().is_doomed(volume, epoch) {
+            return Err(lower.turn.goes_with_clones(target, volume, epoch));
         }
-        Ok(self.remove_or_defer_snapshot(turn, access, data, volume, epoch))
+        Ok(self.remove_or_defer_snapshot(lower, volume, epoch))
     }
 
     pub(crate) fn remove_or_defer_snapshot(
         &self,
-        turn: &mut Turn,
-        access: &Access,
-        data: &mut Data,
+        lower: &mut Lower,
         volume: VolumeId,
         epoch: Epoch,
     ) -> OperatorReply {
-        if !turn.state().is_needed(volume, epoch) {
-            self.remove_snapshot(turn, access, data, volume, epoch);
+        if !lower.turn.state().is_needed(volume, epoch) {
+            self.remove_snapshot(lower, volume, epoch);
             return OperatorReply::Done;
         }
-        let snapshot = &turn.state().snapshot(volume, epoch).expect("the caller looked it up").name;
-        let is_taken = |to: &Name| turn.state().snapshot_by_name(volume, to).is_some();
+        let snapshot = &lower.turn.state().snapshot(volume, epoch).expect("the caller looked it up").name;
+        let is_taken = |to: &Name| lower.turn.state().snapshot_by_name(volume, to).is_some();
         let name = deleted_name(snapshot, epoch, is_taken);
-        turn.record(Record::SnapshotDoom { volume, epoch, name });
-        OperatorReply::Snapshot(self.snapshot_info(turn, access, volume, epoch))
+        lower.turn.record(Record::SnapshotDoom { volume, epoch, name });
+        OperatorReply::Snapshot(self.snapshot_info(lower, volume, epoch))
     }
 
     /// Deletes snapshots in order, in one batch, until the request's budget is spent.
     pub(super) fn delete_snapshots(
         &mut self,
-        turn: &mut Turn,
-        access: &Access,
-        data: &mut Data,
+        lower: &mut Lower,
         key: RequestKey,
         targets: &[Target],
         force: bool,
-    ) -> Result<OperatorReply, Refusal> {
+    ) -> Outcome {
         let (mut done, mut cost, mut renamed) = (0, 0, Vec::new());
         let mut delete_some = || {
             for target in targets {
-                let (volume, epoch) = turn.any_snapshot_id(target)?;
-                cost += turn.state().cost_of_delete(volume, epoch);
+                let (volume, epoch) = lower.turn.any_snapshot_id(target)?;
+                cost += lower.turn.state().cost_of_delete(volume, epoch);
                 if done > 0 && cost > COST_PER_REQUEST_MAX {
                     break;
                 }
-                if let OperatorReply::Snapshot(doomed) =
-                    self.delete_snapshot(turn, access, data, target, force)?
-                {
+                if let OperatorReply::Snapshot(doomed) = self.delete_snapshot(lower, target, force)? {
                     renamed.push((target.clone(), doomed.target));
                 }
                 done += 1;
@@ -220,7 +189,7 @@ impl Operations {
             Ok(())
         };
         let result = delete_some();
-        self.log_request(turn, key, done as usize);
+        self.log_request(&mut lower.turn, key, done as usize);
         result.map(|()| {
             if done as usize == targets.len() {
                 OperatorReply::Renamed(renamed)
@@ -248,14 +217,8 @@ impl Operations {
     }
 
     /// Removes a snapshot without clones, and tells its readers.
-    pub(crate) fn remove_snapshot(
-        &self,
-        turn: &mut Turn,
-        access: &Access,
-        data: &mut Data,
-        volume: VolumeId,
-        epoch: Epoch,
-    ) {
+    pub(crate) fn remove_snapshot(&self, lower: &mut Lower, volume: VolumeId, epoch: Epoch) {
+        let Lower { turn, access, data, .. } = lower;
         assert!(!turn.state().is_needed(volume, epoch), "a snapshot that clones need is not removed");
         data.break_all_marks(turn, volume);
         turn.record(Record::SnapshotDelete { volume, epoch });
@@ -265,28 +228,25 @@ impl Operations {
     }
 
     /// Removes one volume or snapshot that is marked for deletion and no longer needed.
-    pub(crate) fn remove_deferred(&self, turn: &mut Turn, access: &Access, data: &mut Data) {
-        let next = turn.state().next_doomed();
+    pub(crate) fn remove_deferred(&self, lower: &mut Lower) {
+        let next = lower.turn.state().next_doomed();
         match next {
             Some(_)
-                if !turn.has_pages_for(Work::DeferredDelete, || turn.state().rehearse(next.as_slice())) => {}
-            Some(Record::SnapshotDelete { volume, epoch }) => {
-                self.remove_snapshot(turn, access, data, volume, epoch)
+                if !lower
+                    .turn
+                    .has_pages_for(Work::DeferredDelete, || lower.turn.state().rehearse(next.as_slice())) => {
             }
+            Some(Record::SnapshotDelete { volume, epoch }) => self.remove_snapshot(lower, volume, epoch),
             Some(Record::VolumeDelete { volume })
-                if self.creates.is_pending(volume) || reader_of_adopted(turn, volume).is_some() => {}
-            Some(record) => turn.record(record),
+                if self.creates.is_pending(volume) || reader_of_adopted(&lower.turn, volume).is_some() => {}
+            Some(record) => lower.turn.record(record),
             None => {}
         }
     }
 
     /// The bytes that deleting these snapshots would free. Snapshots with clones would stay.
-    pub(super) fn weigh(
-        &self,
-        turn: &Turn,
-        space: &Space,
-        targets: &[Target],
-    ) -> Result<OperatorReply, Refusal> {
+    pub(super) fn weigh(&self, lower: &Lower, targets: &[Target]) -> Outcome {
+        let Lower { turn, space, .. } = lower;
         let mut wanted: ByVolume<BTreeSet<Epoch>> = BTreeMap::new();
         for target in targets {
             let (volume, epoch) = turn.snapshot_id(target)?;
@@ -299,19 +259,12 @@ impl Operations {
     }
 
     /// Deletes the snapshot that a full pool gives up, and tells the operator.
-    pub(crate) fn drop_snapshot(
-        &self,
-        turn: &mut Turn,
-        access: &Access,
-        data: &mut Data,
-        volume: VolumeId,
-        epoch: Epoch,
-    ) {
-        let snapshot = turn.target(volume, epoch).expect("a victim exists");
-        let priority = turn.state().priority(volume, epoch);
-        self.remove_snapshot(turn, access, data, volume, epoch);
-        turn.log(Actor::FullPool, "snapshot delete", snapshot.to_string());
-        turn.after_commit(Output::Dropped { snapshot, priority });
+    pub(crate) fn drop_snapshot(&self, lower: &mut Lower, volume: VolumeId, epoch: Epoch) {
+        let snapshot = lower.turn.target(volume, epoch).expect("a victim exists");
+        let priority = lower.turn.state().priority(volume, epoch);
+        self.remove_snapshot(lower, volume, epoch);
+        lower.turn.log(Actor::FullPool, "snapshot delete", snapshot.to_string());
+        lower.turn.after_commit(Output::Dropped { snapshot, priority });
     }
 }
 

@@ -12,22 +12,19 @@ use csnap_proto::{RequestId, RequestToken, SessionId, VolumeId};
 use super::snapshot_queue::{Drain, Phase, Sync, Then};
 use super::snapshots::Begun;
 use super::{Awaited, Operations};
-use crate::core::access::Access;
-use crate::core::canary::Canary;
-use crate::core::data::Data;
 use crate::core::turn::{RequestKey, Turn};
-use crate::core::{ConnId, Task, TaskDone};
+use crate::core::{Access, Canary, ConnId, Lower, Outcome, Task, TaskDone};
 
 impl Operations {
     /// Begins, or begins again, to bring one volume of a request to rest.
     pub(super) fn begin_drain(
         &mut self,
-        turn: &mut Turn,
-        access: &Access,
+        lower: &mut Lower,
         volume: VolumeId,
         key: RequestKey,
         begun: Begun,
-    ) -> Result<(), Refusal> {
+    ) -> Outcome<()> {
+        let Lower { turn, access, .. } = lower;
         let mut writers: Vec<SessionId> = turn.state().writers_of(volume).map(|session| session.id).collect();
         if turn.breaks(Canary::DrainOneOfSeveral) {
             writers.truncate(1);
@@ -110,51 +107,45 @@ impl Operations {
     }
 
     /// A writer has connected during a drain. It is asked to drain again, whatever it answered before.
-    pub(crate) fn drain_newcomer(
-        &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
-        volume: VolumeId,
-        conn: ConnId,
-    ) {
-        let Some(session) = access.peer(conn).map(|peer| peer.session) else { return };
+    pub(crate) fn drain_newcomer(&mut self, lower: &mut Lower, volume: VolumeId, conn: ConnId) {
+        let Some(session) = lower.access.peer(conn).map(|peer| peer.session) else { return };
         let Some((key, create)) = self.creates.active(volume) else { return };
         if !create.holds_up_a_writer() {
-            create.by = turn.now().after(turn.config().drain_timeout);
+            create.by = lower.turn.now().after(lower.turn.config().drain_timeout);
         }
         let mut drains = create.drains(volume).map(std::mem::take).unwrap_or_default();
-        let drain = if turn.breaks(Canary::NotDrainedAnew) {
+        let drain = if lower.turn.breaks(Canary::NotDrainedAnew) {
             Drain::Done(conn)
         } else {
-            self.request_drain(turn, conn, key)
+            self.request_drain(&mut lower.turn, conn, key)
         };
         drains.insert(session, drain);
         if !drains.values().any(|drain| *drain == Drain::Absent) {
             for (other, drain) in drains.iter_mut().filter(|(_, drain)| **drain == Drain::Spared) {
-                *drain = access
+                *drain = lower
+                    .access
                     .connection_of(*other)
-                    .map_or(Drain::Absent, |conn| self.request_drain(turn, conn, key));
+                    .map_or(Drain::Absent, |conn| self.request_drain(&mut lower.turn, conn, key));
             }
         }
-        self.set_phase(turn, volume, key, Phase::Draining(drains));
-        self.record_if_at_rest(turn, access, data, key);
+        self.set_phase(&lower.turn, volume, key, Phase::Draining(drains));
+        self.record_if_at_rest(lower, key);
     }
 
     pub(crate) fn on_drained(
         &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
+        lower: &mut Lower,
         conn: ConnId,
         id: RequestId,
         advice: RequestToken,
     ) {
-        let Some(volume) = access.writes_to(conn) else { return };
-        data.send_withheld_back(turn, conn);
-        if let Some(key) = self.move_drain(access, conn, advice, Drain::Asked(conn, id), Drain::Done(conn)) {
+        let Some(volume) = lower.access.writes_to(conn) else { return };
+        lower.data.send_withheld_back(&mut lower.turn, conn);
+        if let Some(key) =
+            self.move_drain(&lower.access, conn, advice, Drain::Asked(conn, id), Drain::Done(conn))
+        {
             self.creates.failed_syncs.remove(&volume);
-            self.record_if_at_rest(turn, access, data, key);
+            self.record_if_at_rest(lower, key);
         }
     }
 
@@ -174,14 +165,7 @@ impl Operations {
         Some(key)
     }
 
-    pub(super) fn on_synced_for_create(
-        &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
-        volume: VolumeId,
-        done: TaskDone,
-    ) {
+    pub(super) fn on_synced_for_create(&mut self, lower: &mut Lower, volume: VolumeId, done: TaskDone) {
         let sync = self.creates.syncing.remove(&volume).expect("only a sync that was started can end");
         if let TaskDone::SyncFailed { reason } = &done {
             // The kernel reports the failure only once, and the next sync would succeed despite the lost writes.
@@ -192,66 +176,45 @@ impl Operations {
             return; // A writer came meanwhile; its drain decides.
         }
         match done {
-            TaskDone::SyncFailed { reason } => {
-                self.fail_create(turn, access, data, key, failed_sync(&reason))
-            }
+            TaskDone::SyncFailed { reason } => self.fail_create(lower, key, failed_sync(&reason)),
             // The sync began before this request, so a writer may have written since.
-            _ if sync == Sync::Again => self.sync_for_create(turn, volume),
+            _ if sync == Sync::Again => self.sync_for_create(&mut lower.turn, volume),
             TaskDone::Failed(refusal) => {
                 let reason = format!(
-                    "the server on {} cannot open the volume's data file: {}; fix that node's access, or \
+                    "the server on {} cannot open the volume's &lower.data file: {}; fix that node's &lower.access, or \
                      run csnap server move NODE",
-                    turn.config().node,
+                    lower.turn.config().node,
                     refusal.reason
                 );
-                self.fail_create(turn, access, data, key, Refusal::new(refusal.kind, reason));
+                self.fail_create(lower, key, Refusal::new(refusal.kind, reason));
             }
             _ => {
-                self.set_phase(turn, volume, key, Phase::Synced);
-                self.record_if_at_rest(turn, access, data, key);
+                self.set_phase(&lower.turn, volume, key, Phase::Synced);
+                self.record_if_at_rest(lower, key);
             }
         }
     }
 
     /// A writing session has ended. If its process died, its last writes are not durable, so the remaining writers drain again.
-    pub(crate) fn on_writer_left(
-        &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
-        volume: VolumeId,
-    ) {
+    pub(crate) fn on_writer_left(&mut self, lower: &mut Lower, volume: VolumeId) {
         let Some((key, create)) = self.creates.active(volume) else { return };
         if create.drains(volume).is_some() {
-            match self.begin_drain(turn, access, volume, key, Begun::Later) {
-                Ok(()) => self.record_if_at_rest(turn, access, data, key),
-                Err(refusal) => self.fail_create(turn, access, data, key, refusal),
+            match self.begin_drain(lower, volume, key, Begun::Later) {
+                Ok(()) => self.record_if_at_rest(lower, key),
+                Err(refusal) => self.fail_create(lower, key, refusal),
             }
         }
     }
 
     /// A writer's connection has closed. The writer is asked again when it returns, even if it had drained.
-    pub(crate) fn on_writer_disconnected(
-        &mut self,
-        turn: &mut Turn,
-        access: &Access,
-        data: &Data,
-        volume: VolumeId,
-        session: SessionId,
-    ) {
+    pub(crate) fn on_writer_disconnected(&mut self, lower: &mut Lower, volume: VolumeId, session: SessionId) {
         let Some((key, _)) = self.creates.active(volume) else { return };
         self.creates.set_drain(key, volume, session, Drain::Absent);
-        self.wait_for_presyncs(turn, access, data, key);
+        self.wait_for_presyncs(lower, key);
     }
 
-    pub(super) fn resume(
-        &self,
-        turn: &mut Turn,
-        data: &Data,
-        volume: VolumeId,
-        conn: ConnId,
-        advice: RequestToken,
-    ) {
+    pub(super) fn resume(&self, lower: &mut Lower, volume: VolumeId, conn: ConnId, advice: RequestToken) {
+        let Lower { turn, data, .. } = lower;
         let Some(epoch) = turn.state().volume(volume).map(|v| v.epoch) else { return };
         let all_unique = data.is_all_unique(turn, volume);
         turn.send(conn, RequestId(0), FromServer::Resume { advice, epoch, all_unique });

@@ -9,37 +9,36 @@ use csnap_proto::{Name, RequestToken, Target, VolumeId};
 
 use super::Operations;
 use super::snapshot_queue::Then;
-use crate::core::access::Access;
-use crate::core::data::Data;
 use crate::core::turn::{RequestKey, Turn};
+use crate::core::{Lower, Outcome};
 use crate::state::Volume;
 
 impl Operations {
     pub(super) fn on_volume_flatten(
         &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
+        lower: &mut Lower,
         key: RequestKey,
         volume: VolumeId,
         is_copied: bool,
     ) {
-        let Some(of) = turn.state().volume(volume) else {
-            return turn.answer(key, Err(Refusal::new(RefusalKind::NotFound, "the volume no longer exists")));
+        let Some(of) = lower.turn.state().volume(volume) else {
+            return lower
+                .turn
+                .answer(key, Err(Refusal::new(RefusalKind::NotFound, "the volume no longer exists")));
         };
-        match self.check_flatten(turn, of) {
+        match self.check_flatten(&lower.turn, of) {
             Ok(()) if is_copied => {
                 let snapshot = Some(Name::new(format!("flatten-{}", key.session)).expect("a name"));
                 let (target, token) =
                     (Target { volume: of.name.clone(), snapshot }, RequestToken(key.session.0));
-                self.create_snapshots(turn, access, data, key, &[target], token, Then::Flatten);
+                self.create_snapshots(lower, key, &[target], token, Then::Flatten);
             }
-            checked => turn.answer(key, checked.map(|()| OperatorReply::Done)),
+            checked => lower.turn.answer(key, checked.map(|()| OperatorReply::Done)),
         }
     }
 
     /// Refuses unless the volume is a clone, and only its own writers know locations in its parent.
-    pub(super) fn check_flatten(&self, turn: &Turn, of: &Volume) -> Result<(), Refusal> {
+    pub(super) fn check_flatten(&self, turn: &Turn, of: &Volume) -> Outcome<()> {
         let name = &of.name;
         if of.parent().is_none() {
             let reason = format!("{name} is not a clone, so there is nothing to flatten");

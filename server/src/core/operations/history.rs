@@ -6,9 +6,8 @@ use csnap_proto::message::operate::{Fenced, OperatorRequest, Source};
 use csnap_proto::message::policy::{Actor, PolicyRequest, Scope};
 
 use super::Operations;
-use crate::core::ConnId;
-use crate::core::access::Access;
 use crate::core::turn::{RequestKey, Turn};
+use crate::core::{ConnId, Lower};
 
 /// The entries that a request in progress gets if it succeeds.
 #[derive(Debug)]
@@ -20,15 +19,9 @@ pub(super) struct Intent {
 
 impl Operations {
     /// `None` for a request that the history leaves out.
-    pub(super) fn intent(
-        &self,
-        turn: &Turn,
-        access: &Access,
-        conn: ConnId,
-        request: &OperatorRequest,
-    ) -> Option<Intent> {
-        let (action, objects) = describe(turn, request)?;
-        Some(Intent { actor: access.actor_of(conn)?, action, objects })
+    pub(super) fn intent(&self, lower: &Lower, conn: ConnId, request: &OperatorRequest) -> Option<Intent> {
+        let (action, objects) = describe(&lower.turn, request)?;
+        Some(Intent { actor: lower.access.actor_of(conn)?, action, objects })
     }
 
     /// Logs the first `done` objects of a request, unless that was done. A delete of several snapshots may stop halfway.

@@ -36,11 +36,9 @@ use self::requests::Route;
 use self::snapshot_queue::Creates;
 pub(crate) use self::snapshot_queue::Then;
 use self::volumes::NewVolume;
-use super::access::Access;
-use super::data::Data;
-use super::space::Space;
 use super::turn::{Purpose, RequestKey, Turn};
 use super::{ByVolume, Task, TaskDone, TaskId};
+use crate::core::Lower;
 use crate::state::Origin;
 
 #[derive(Debug, Default)]
@@ -78,39 +76,31 @@ impl Operations {
         self.tasks.insert(task, awaited);
     }
 
-    pub(super) fn on_task_ended(
-        &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
-        space: &mut Space,
-        task: TaskId,
-        done: TaskDone,
-    ) {
+    pub(super) fn on_task_ended(&mut self, lower: &mut Lower, task: TaskId, done: TaskDone) {
         match self.tasks.remove(&task).expect("only a task that was started can end") {
-            Awaited::SyncForCreate { volume } => self.on_synced_for_create(turn, access, data, volume, done),
-            Awaited::Status { key } => self.answer_status(turn, space, key, done),
+            Awaited::SyncForCreate { volume } => self.on_synced_for_create(lower, volume, done),
+            Awaited::Status { key } => self.answer_status(&mut lower.turn, &mut lower.space, key, done),
             Awaited::Probe { key } => match done {
-                TaskDone::Failed(refusal) => turn.answer(key, Err(refusal)),
-                TaskDone::Probed(found) => turn.answer(key, Ok(OperatorReply::Probed(found))),
+                TaskDone::Failed(refusal) => lower.turn.answer(key, Err(refusal)),
+                TaskDone::Probed(found) => lower.turn.answer(key, Ok(OperatorReply::Probed(found))),
                 other => unreachable!("a probe does not end with {other:?}"),
             },
             Awaited::CreateVolume { key, volume } => {
                 let origin =
                     if let TaskDone::Failed(refusal) = done { Err(refusal) } else { Ok(Origin::Pool) };
-                self.finish_create(turn, access, data, space, key, volume, origin);
+                self.finish_create(lower, key, volume, origin);
             }
             Awaited::AdoptVolume { key, mut volume } => {
-                let origin = self.adopted_as_new(turn, volume.id, &mut volume.size_bytes, done);
-                self.finish_create(turn, access, data, space, key, volume, origin);
+                let origin = self.adopted_as_new(&lower.turn, volume.id, &mut volume.size_bytes, done);
+                self.finish_create(lower, key, volume, origin);
             }
             Awaited::Readopt { key, volume } => {
-                let result = self.finish_readopt(turn, access, data, volume, done);
-                turn.answer(key, result);
+                let result = self.finish_readopt(lower, volume, done);
+                lower.turn.answer(key, result);
             }
             Awaited::Upgrade { key } => match done {
-                TaskDone::Failed(refusal) => turn.answer(key, Err(refusal)),
-                _ => turn.answer(key, Ok(OperatorReply::Done)),
+                TaskDone::Failed(refusal) => lower.turn.answer(key, Err(refusal)),
+                _ => lower.turn.answer(key, Ok(OperatorReply::Done)),
             },
         }
     }
@@ -138,91 +128,75 @@ impl Operations {
     }
 
     /// Carries out an accepted request that does not concern a policy.
-    pub(super) fn dispatch(
-        &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
-        space: &mut Space,
-        key: RequestKey,
-        request: OperatorRequest,
-    ) {
+    pub(super) fn dispatch(&mut self, lower: &mut Lower, key: RequestKey, request: OperatorRequest) {
         use OperatorRequest as R;
         let result = match request {
             R::VolumeCreate { name, size_bytes, chunk, source } => {
-                return self.create_volume(turn, key, name, size_bytes, chunk, source);
+                return self.create_volume(&mut lower.turn, key, name, size_bytes, chunk, source);
             }
             R::SnapshotCreate { target, token } => {
-                return self.create_snapshots(turn, access, data, key, &[target], token, Then::Nothing);
+                return self.create_snapshots(lower, key, &[target], token, Then::Nothing);
             }
             R::SnapshotsCreate { targets, token } => {
-                return self.create_snapshots(turn, access, data, key, &targets, token, Then::Nothing);
+                return self.create_snapshots(lower, key, &targets, token, Then::Nothing);
             }
             R::Status => {
-                return self.await_task(turn, Awaited::Status { key }, Task::Measure);
+                return self.await_task(&mut lower.turn, Awaited::Status { key }, Task::Measure);
             }
             R::Probe { id, step } => {
-                return self.await_task(turn, Awaited::Probe { key }, Task::Probe { id, step });
+                return self.await_task(&mut lower.turn, Awaited::Probe { key }, Task::Probe { id, step });
             }
-            R::VolumePublish { name } => self.publish_volume(turn, &name),
+            R::VolumePublish { name } => self.publish_volume(&mut lower.turn, &name),
 
-            R::VolumeResize { name, size_bytes } => {
-                self.resize_volume(turn, access, data, key, &name, size_bytes)
-            }
-            R::VolumeBorrow { target } => self.suspend_for_rollback(turn, access, &target),
+            R::VolumeResize { name, size_bytes } => self.resize_volume(lower, key, &name, size_bytes),
+            R::VolumeBorrow { target } => self.suspend_for_rollback(lower, &target),
             R::VolumeRestore { target, identity, anew, keep, token } => {
-                return self.on_volume_restore(
-                    turn,
-                    access,
-                    data,
-                    key,
-                    (&target, identity, anew),
-                    keep,
-                    token,
-                );
+                return self.on_volume_restore(lower, key, (&target, identity, anew), keep, token);
             }
             R::VolumeReceived { target, token, forget } => {
                 let then = Then::Open { by: key.session, forget, created: None };
-                return self.create_snapshots(turn, access, data, key, &[target], token, then);
+                return self.create_snapshots(lower, key, &[target], token, then);
             }
             R::VolumeReceivedAt { target, token, created } => {
                 let then = Then::Open { by: key.session, forget: true, created: Some(created) };
-                return self.create_snapshots(turn, access, data, key, &[target], token, then);
+                return self.create_snapshots(lower, key, &[target], token, then);
             }
-            R::VolumeReadopt { name, path } => return self.on_readopt(turn, access, key, &name, path),
-            R::PoolUpgrade(features) => return self.on_upgrade(turn, key, features),
-            R::VolumeRestored { name, forget } => {
-                self.on_volume_restored(turn, access, data, key, &name, forget)
-            }
-            R::VolumeDelete { name } => self.delete_volume(turn, access, data, &name),
+            R::VolumeReadopt { name, path } => return self.on_readopt(lower, key, &name, path),
+            R::PoolUpgrade(features) => return self.on_upgrade(&mut lower.turn, key, features),
+            R::VolumeRestored { name, forget } => self.on_volume_restored(lower, key, &name, forget),
+            R::VolumeDelete { name } => self.delete_volume(lower, &name),
 
-            R::SnapshotDelete { target, force } => self.delete_snapshot(turn, access, data, &target, force),
-            R::SnapshotsDelete { targets, force } => {
-                self.delete_snapshots(turn, access, data, key, &targets, force)
-            }
+            R::SnapshotDelete { target, force } => self.delete_snapshot(lower, &target, force),
+            R::SnapshotsDelete { targets, force } => self.delete_snapshots(lower, key, &targets, force),
             R::Reaped { instance, looked_at } => {
-                return access.on_process_dead(turn, key, instance, looked_at);
+                return lower.access.on_process_dead(&mut lower.turn, key, instance, looked_at);
             }
-            R::ServerReaped { term } => return access.on_server_dead(turn, key, term),
-            R::Fence { whom } => return access.on_fence(turn, key, &whom),
-            R::Redo { writer, volume, epoch, raised } => data.on_redo(turn, writer, volume, epoch, raised),
+            R::ServerReaped { term } => return lower.access.on_server_dead(&mut lower.turn, key, term),
+            R::Fence { whom } => return lower.access.on_fence(&mut lower.turn, key, &whom),
+            R::Redo { writer, volume, epoch, raised } => {
+                lower.data.on_redo(&mut lower.turn, writer, volume, epoch, raised)
+            }
             R::VolumeFlatten { volume, is_copied } => {
-                return self.on_volume_flatten(turn, access, data, key, volume, is_copied);
+                return self.on_volume_flatten(lower, key, volume, is_copied);
             }
-            R::VolumeGrow { volume, size_bytes } => self.grow_volume(turn, access, volume, size_bytes),
-            R::SnapshotPriority { target, priority } => self.snapshot_priority(turn, &target, priority),
-            R::SnapshotHash { volume, epoch, hash } => self.snapshot_hash(turn, volume, epoch, hash),
+            R::VolumeGrow { volume, size_bytes } => self.grow_volume(lower, volume, size_bytes),
+            R::SnapshotPriority { target, priority } => {
+                self.snapshot_priority(&mut lower.turn, &target, priority)
+            }
+            R::SnapshotHash { volume, epoch, hash } => {
+                self.snapshot_hash(&mut lower.turn, volume, epoch, hash)
+            }
             R::VolumeRollback { target, identity, keep, token } => {
-                return self.on_volume_rollback(turn, access, data, key, &target, identity, keep, token);
+                return self.on_volume_rollback(lower, key, &target, identity, keep, token);
             }
 
-            R::Staging(request) => self.on_staging(turn, access, key, &request),
+            R::Staging(request) => self.on_staging(lower, key, &request),
 
             query => {
-                space.pause_merges_for(turn, &query);
-                self.query(turn, access, data, space, &query).expect("every other request is a query")
+                lower.space.pause_merges_for(&lower.turn, &query);
+                self.query(lower, &query).expect("every other request is a query")
             }
         };
-        turn.answer(key, result);
+        lower.turn.answer(key, result);
     }
 }

@@ -7,9 +7,8 @@ use csnap_storage::Identity;
 
 use super::{Awaited, Operations};
 use crate::core::access::{Access, Act};
-use crate::core::data::Data;
 use crate::core::turn::{RequestKey, Turn};
-use crate::core::{Adopt, TakenOrigin, Task, TaskDone};
+use crate::core::{Adopt, Lower, Outcome, TakenOrigin, Task, TaskDone};
 use crate::state::{Origin, Record};
 
 impl Operations {
@@ -32,7 +31,7 @@ impl Operations {
         volume: VolumeId,
         size_bytes: &mut u64,
         done: TaskDone,
-    ) -> Result<Origin, Refusal> {
+    ) -> Outcome<Origin> {
         let (origin, found) = adopted(turn, volume, done)?;
         let reason = match *size_bytes {
             _ if !(1..=VOLUME_BYTES_MAX).contains(&found) => format!("the origin has {found} bytes"),
@@ -47,14 +46,8 @@ impl Operations {
         Err(Refusal::new(RefusalKind::Invalid, reason))
     }
 
-    pub(super) fn on_readopt(
-        &mut self,
-        turn: &mut Turn,
-        access: &Access,
-        key: RequestKey,
-        name: &Name,
-        path: String,
-    ) {
+    pub(super) fn on_readopt(&mut self, lower: &mut Lower, key: RequestKey, name: &Name, path: String) {
+        let Lower { turn, access, .. } = lower;
         match turn.volume_id(name).and_then(|volume| check_readopt(turn, access, volume).map(|()| volume)) {
             Ok(volume) => {
                 self.await_task(turn, Awaited::Readopt { key, volume }, self.adoption(turn, volume, path))
@@ -63,24 +56,17 @@ impl Operations {
         }
     }
 
-    pub(super) fn finish_readopt(
-        &self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &Data,
-        volume: VolumeId,
-        done: TaskDone,
-    ) -> Result<OperatorReply, Refusal> {
-        let (origin, _) = adopted(turn, volume, done)?;
-        check_readopt(turn, access, volume)?;
-        access.on_content_replaced(turn, volume);
-        turn.record(Record::VolumeReadopt { volume, origin });
-        Ok(OperatorReply::Volume(self.volume_info(turn, access, data, volume)))
+    pub(super) fn finish_readopt(&self, lower: &mut Lower, volume: VolumeId, done: TaskDone) -> Outcome {
+        let (origin, _) = adopted(&lower.turn, volume, done)?;
+        check_readopt(&lower.turn, &lower.access, volume)?;
+        lower.access.on_content_replaced(&mut lower.turn, volume);
+        lower.turn.record(Record::VolumeReadopt { volume, origin });
+        Ok(OperatorReply::Volume(self.volume_info(lower, volume)))
     }
 }
 
 /// The origin that the task accepted, and its size. Another volume may have adopted it meanwhile.
-fn adopted(turn: &Turn, volume: VolumeId, done: TaskDone) -> Result<(Origin, u64), Refusal> {
+fn adopted(turn: &Turn, volume: VolumeId, done: TaskDone) -> Outcome<(Origin, u64)> {
     let (path, size_bytes, device, inode) = match done {
         TaskDone::Inspected { path, size_bytes, device, inode, .. } => (path, size_bytes, device, inode),
         TaskDone::Failed(refusal) => return Err(refusal),
@@ -101,7 +87,7 @@ fn adopted(turn: &Turn, volume: VolumeId, done: TaskDone) -> Result<(Origin, u64
     Ok((Origin::Adopted { path, device, inode }, size_bytes))
 }
 
-fn check_readopt(turn: &Turn, access: &Access, volume: VolumeId) -> Result<(), Refusal> {
+fn check_readopt(turn: &Turn, access: &Access, volume: VolumeId) -> Outcome<()> {
     let gone = || Refusal::new(RefusalKind::NotFound, "the volume no longer exists");
     let of = turn.state().volume(volume).ok_or_else(gone)?;
     if of.origin == Origin::Pool {

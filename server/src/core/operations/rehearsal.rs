@@ -5,21 +5,12 @@ use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::{Name, Target};
 
 use super::Operations;
-use crate::core::access::Access;
-use crate::core::data::Data;
-use crate::core::space::Space;
-use crate::core::turn::Turn;
+use crate::core::Lower;
 use crate::state::Record;
 
 impl Operations {
-    pub(crate) fn rehearse_request(
-        &self,
-        turn: &Turn,
-        access: &Access,
-        data: &Data,
-        space: &Space,
-        request: &OperatorRequest,
-    ) {
+    pub(crate) fn rehearse_request(&self, lower: &Lower, request: &OperatorRequest) {
+        let Lower { turn, data, .. } = lower;
         use OperatorRequest as R;
         // A request that is sent again is answered with the snapshot that it made.
         let describe = |target: &Target| {
@@ -48,7 +39,7 @@ impl Operations {
                 }
             }
             R::Policy(PolicyRequest::CreateLabelled(creation, _)) => {
-                self.rehearse_request(turn, access, data, space, &creation.clone().into_plain())
+                self.rehearse_request(lower, &creation.clone().into_plain())
             }
             R::VolumeDelete { name } | R::Policy(PolicyRequest::DeleteKeepingSnapshots(name)) => {
                 drop(turn.volume_id(name).map(|volume| turn.state().store_bytes(volume)))
@@ -61,7 +52,7 @@ impl Operations {
             R::Staging(request) => self.rehearse_staging(turn, request),
 
             R::Redo { volume, epoch, raised, .. } => data.rehearse_copy_up(turn, *volume, *epoch, raised),
-            request => drop(self.query(turn, access, data, space, request)),
+            request => drop(self.query(lower, request)),
         }
     }
 }

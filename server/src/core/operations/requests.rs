@@ -12,10 +12,9 @@ use csnap_proto::message::volume::FromServer;
 use csnap_proto::{Name, RequestId, Sequence, VolumeId};
 
 use super::Operations;
-use crate::core::ConnId;
 use crate::core::access::{Access, Peer, is_snapshot};
-use crate::core::canary::Canary;
 use crate::core::turn::{REPLY_BYTES_MAX, RequestKey, Turn};
+use crate::core::{Canary, ConnId, Lower, Outcome};
 use crate::state::{Attached, Record, Session};
 
 /// The addressing of a request.
@@ -66,15 +65,14 @@ impl Operations {
     /// Takes a request in. Returns it if it is to be carried out now; otherwise it was answered, or is in progress already.
     pub(crate) fn accept(
         &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
+        lower: &mut Lower,
         envelope: Envelope,
         request: OperatorRequest,
     ) -> Option<(RequestKey, OperatorRequest)> {
         let Envelope { conn, id, sequence, lowest_unanswered } = envelope;
-        let peer = access.peer(conn)?.clone();
+        let peer = lower.access.peer(conn)?.clone();
         if peer.attached != Attached::Operator {
-            turn.refuse(conn, id, RefusalKind::Invalid, "this request needs an operator session");
+            lower.turn.refuse(conn, id, RefusalKind::Invalid, "this request needs an operator session");
             return None;
         }
         let key = RequestKey { session: peer.session, sequence };
@@ -86,78 +84,71 @@ impl Operations {
         };
         let mutating = request.is_mutating();
         let wanted: Vec<VolumeId> =
-            volumes_wanted(&request).into_iter().filter_map(|name| turn.volume_id(name).ok()).collect();
+            volumes_wanted(&request).into_iter().filter_map(|name| lower.turn.volume_id(name).ok()).collect();
         let route = Route {
             conn,
             id,
             mutating,
             lowest_unanswered,
-            contended: contended(turn, &request, &wanted),
+            contended: contended(&lower.turn, &request, &wanted),
             is_snapshot: is_snapshot(&request),
-            consent: access.consent_of(conn),
+            consent: lower.access.consent_of(conn),
         };
-        let again = turn.breaks(Canary::ApplyTwice);
-        let stored = turn.state().result(key.session, sequence).cloned().filter(|_| !again);
+        let again = lower.turn.breaks(Canary::ApplyTwice);
+        let stored = lower.turn.state().result(key.session, sequence).cloned().filter(|_| !again);
         let interrupts = !matches!(request, OperatorRequest::Staging(_));
         if stored.is_none()
-            && let Err(refusal) = route
-                .contended
-                .iter()
-                .try_for_each(|it| access.check_not_receiving(turn, *it, peer.instance, interrupts))
+            && let Err(refusal) = route.contended.iter().try_for_each(|it| {
+                lower.access.check_not_receiving(&mut lower.turn, *it, peer.instance, interrupts)
+            })
         {
-            reply(turn, access, route, Err(refusal));
+            reply(&mut lower.turn, &lower.access, route, Err(refusal));
             return None;
         }
         if let OperatorRequest::Owner(request) = request {
-            let result = access.on_owner_request(turn, conn, &peer, request);
-            reply(turn, access, route, result);
+            let result = lower.access.on_owner_request(&mut lower.turn, conn, &peer, request);
+            reply(&mut lower.turn, &lower.access, route, result);
             return None;
         }
         if let Some(stored) = stored {
-            reply(turn, access, route, stored);
+            reply(&mut lower.turn, &lower.access, route, stored);
             return None;
         }
         // A request that is still in progress only changes where its answer goes.
         if self.in_progress.insert(key, route.clone()).is_some() && !again {
             return None;
         }
-        let withheld = access.withhold(turn, &request, &wanted, &peer.node, route.consent);
-        if let Some(answer) =
-            withheld.or_else(|| self.prepare_to_store(turn, access, &peer, &route).err().map(Err))
+        let withheld = lower.access.withhold(&lower.turn, &request, &wanted, &peer.node, route.consent);
+        if let Some(answer) = withheld.or_else(|| self.prepare_to_store(lower, &peer, &route).err().map(Err))
         {
             self.in_progress.remove(&key);
-            reply(turn, access, route, answer);
+            reply(&mut lower.turn, &lower.access, route, answer);
             return None;
         }
         if mutating {
-            self.intents.extend(self.intent(turn, access, conn, &request).map(|intent| (key, intent)));
+            self.intents.extend(self.intent(lower, conn, &request).map(|intent| (key, intent)));
             self.labels.extend(labels.map(|labels| (key, labels)));
         }
         for volume in wanted {
             if !route.is_snapshot {
-                access.evict_silent_owners(turn, volume);
+                lower.access.evict_silent_owners(&mut lower.turn, volume);
             }
-            access.fence_lost_holders(turn, volume, Some(&peer.node));
+            lower.access.fence_lost_holders(&mut lower.turn, volume, Some(&peer.node));
         }
         Some((key, request))
     }
 
     /// Makes sure that the session can store the result of a request that changes the state.
-    fn prepare_to_store(
-        &self,
-        turn: &mut Turn,
-        access: &Access,
-        peer: &Peer,
-        route: &Route,
-    ) -> Result<(), Refusal> {
+    fn prepare_to_store(&self, lower: &mut Lower, peer: &Peer, route: &Route) -> Outcome<()> {
         if !route.mutating {
             return Ok(());
         }
-        access.open_operator_session(turn, peer)?;
+        lower.access.open_operator_session(&mut lower.turn, peer)?;
         let key = |sequence| RequestKey { session: peer.session, sequence: Sequence(sequence) };
         let unstored =
             self.in_progress.range(key(0)..=key(u64::MAX)).filter(|(_, route)| route.mutating).count();
-        if turn
+        if lower
+            .turn
             .state()
             .session(peer.session)
             .is_some_and(|session| !session.can_store(unstored, route.lowest_unanswered))
@@ -176,13 +167,8 @@ impl Operations {
     }
 
     /// Sends the result of a request, and stores it if the request changes the state.
-    pub(crate) fn finish_request(
-        &mut self,
-        turn: &mut Turn,
-        access: &Access,
-        key: RequestKey,
-        result: Result<OperatorReply, Refusal>,
-    ) {
+    pub(crate) fn finish_request(&mut self, lower: &mut Lower, key: RequestKey, result: Outcome) {
+        let Lower { turn, access, .. } = lower;
         self.labels.remove(&key);
         self.log_request(
             turn,
@@ -228,7 +214,7 @@ fn obstacle_to(turn: &Turn, access: &Access, route: &Route, refusal: &Refusal) -
     })
 }
 
-fn reply(turn: &mut Turn, access: &Access, route: Route, result: Result<OperatorReply, Refusal>) {
+fn reply(turn: &mut Turn, access: &Access, route: Route, result: Outcome) {
     if let Some(obstacle) =
         result.as_ref().err().and_then(|refusal| obstacle_to(turn, access, &route, refusal))
     {

@@ -11,21 +11,19 @@ use csnap_proto::{Epoch, Name, RequestToken, Target, VolumeId};
 use super::Operations;
 use super::snapshot_queue::Then;
 use crate::core::access::{Access, Act};
-use crate::core::canary::Canary;
-use crate::core::data::Data;
 use crate::core::turn::{RequestKey, Turn};
+use crate::core::{Canary, Lower, Outcome};
 use crate::state::{Attached, Record, Restoring, Volume};
 
 impl Operations {
     pub(super) fn resize_volume(
         &self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &Data,
+        lower: &mut Lower,
         key: RequestKey,
         name: &Name,
         size_bytes: u64,
-    ) -> Result<OperatorReply, Refusal> {
+    ) -> Outcome {
+        let Lower { turn, access, data, .. } = lower;
         let volume = held_by_asker(turn, access, key, name)?;
         if !(1..=VOLUME_BYTES_MAX).contains(&size_bytes) {
             let reason =
@@ -57,13 +55,8 @@ impl Operations {
     }
 
     /// A writer need not drain for growth, because its I/O within the old size stays valid.
-    pub(super) fn grow_volume(
-        &self,
-        turn: &mut Turn,
-        access: &Access,
-        volume: VolumeId,
-        size_bytes: u64,
-    ) -> Result<OperatorReply, Refusal> {
+    pub(super) fn grow_volume(&self, lower: &mut Lower, volume: VolumeId, size_bytes: u64) -> Outcome {
+        let Lower { turn, access, .. } = lower;
         let of = turn
             .state()
             .volume(volume)
@@ -100,32 +93,30 @@ impl Operations {
     /// Takes a snapshot of a volume, and blocks it for the session that rolls it back.
     pub(super) fn on_volume_restore(
         &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
+        lower: &mut Lower,
         key: RequestKey,
         (target, (volume, epoch), anew): (&Target, (VolumeId, Epoch), bool),
         keep: Name,
         token: RequestToken,
     ) {
-        if let Err(refusal) = self.check_restore(turn, access, key, target, (volume, epoch), anew) {
-            return turn.answer(key, Err(refusal));
+        if let Err(refusal) = self.check_restore(lower, key, target, (volume, epoch), anew) {
+            return lower.turn.answer(key, Err(refusal));
         }
-        let Some(interrupted) = turn.state().volume(volume).and_then(|v| v.restoring) else {
+        let Some(interrupted) = lower.turn.state().volume(volume).and_then(|v| v.restoring) else {
             let kept = Target { volume: target.volume.clone(), snapshot: Some(keep) };
             let then = Then::Block { to: epoch, by: key.session };
-            return self.create_snapshots(turn, access, data, key, &[kept], token, then);
+            return self.create_snapshots(lower, key, &[kept], token, then);
         };
         // The interrupted rollback has kept the former content, and the present content is worthless.
         let restoring = Some(Restoring { to: epoch, by: key.session, ..interrupted });
-        turn.record(Record::VolumeRestore { volume, restoring });
-        let kept = turn.state().snapshot(volume, interrupted.kept).is_some();
+        lower.turn.record(Record::VolumeRestore { volume, restoring });
+        let kept = lower.turn.state().snapshot(volume, interrupted.kept).is_some();
         let reply = if kept {
-            OperatorReply::Snapshot(self.snapshot_info(turn, access, volume, interrupted.kept))
+            OperatorReply::Snapshot(self.snapshot_info(lower, volume, interrupted.kept))
         } else {
             OperatorReply::Done
         };
-        turn.answer(key, Ok(reply));
+        lower.turn.answer(key, Ok(reply));
     }
 
     /// The volume of a snapshot, if the name still means the snapshot that the client looked up.
@@ -134,7 +125,7 @@ impl Operations {
         turn: &'a Turn,
         target: &Target,
         identity: (VolumeId, Epoch),
-    ) -> Result<&'a Volume, Refusal> {
+    ) -> Outcome<&'a Volume> {
         let of = turn.state().volume(identity.0).filter(|_| turn.snapshot_id(target) == Ok(identity));
         of.ok_or_else(|| {
             let reason = format!(
@@ -147,13 +138,13 @@ impl Operations {
     /// Whether this session may roll the volume back to the snapshot.
     fn check_restore(
         &self,
-        turn: &Turn,
-        access: &Access,
+        lower: &Lower,
         key: RequestKey,
         target: &Target,
         identity: (VolumeId, Epoch),
         anew: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Outcome<()> {
+        let Lower { turn, access, .. } = lower;
         let of = self.check_identity(turn, target, identity)?;
         let (volume, epoch) = identity;
         // The process of an earlier rollback must have ended.
@@ -171,38 +162,30 @@ impl Operations {
         if of.restoring.is_none() {
             access.check_owners(turn, (volume, None), if anew { Act::RollBack } else { Act::Replace })?;
         }
-        self.check_size_stays(turn, access, of, epoch)?;
+        self.check_size_stays(lower, of, epoch)?;
         access.check_free(turn, volume)
     }
 
     pub(super) fn on_volume_restored(
         &self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
+        lower: &mut Lower,
         key: RequestKey,
         name: &Name,
         forget: bool,
-    ) -> Result<OperatorReply, Refusal> {
-        let volume = turn.volume_id(name)?;
-        let by = turn.state().volume(volume).and_then(|v| v.restoring).map(|restoring| restoring.by);
+    ) -> Outcome {
+        let volume = lower.turn.volume_id(name)?;
+        let by = lower.turn.state().volume(volume).and_then(|v| v.restoring).map(|restoring| restoring.by);
         if by != Some(key.session) {
             let reason = format!("this session is not rolling back {name}");
             return Err(Refusal::new(RefusalKind::Invalid, reason));
         }
-        self.open_restored(turn, access, data, volume, forget);
+        self.open_restored(lower, volume, forget);
         Ok(OperatorReply::Done)
     }
 
     /// Unblocks a volume. With `forget`, the snapshot of its former content is deleted unless it is in use.
-    pub(super) fn open_restored(
-        &self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
-        volume: VolumeId,
-        forget: bool,
-    ) {
+    pub(super) fn open_restored(&self, lower: &mut Lower, volume: VolumeId, forget: bool) {
+        let Lower { turn, access, data, .. } = lower;
         let kept = turn.state().volume(volume).and_then(|v| v.restoring).map(|restoring| restoring.kept);
         turn.record(Record::VolumeRestore { volume, restoring: None });
         access.on_rolled_back(volume);
@@ -234,20 +217,15 @@ impl Operations {
     }
 
     /// Asks the volume's exporter to suspend its guest for a rollback to `target`.
-    pub(super) fn suspend_for_rollback(
-        &self,
-        turn: &mut Turn,
-        access: &mut Access,
-        target: &Target,
-    ) -> Result<OperatorReply, Refusal> {
-        let (volume, to) = turn.snapshot_id(target)?;
-        self.check_size_stays(turn, access, turn.state().volume(volume).expect("just looked up"), to)?;
-        Ok(access.ask_to_suspend(turn, volume))
+    pub(super) fn suspend_for_rollback(&self, lower: &mut Lower, target: &Target) -> Outcome {
+        let (volume, to) = lower.turn.snapshot_id(target)?;
+        self.check_size_stays(lower, lower.turn.state().volume(volume).expect("just looked up"), to)?;
+        Ok(lower.access.ask_to_suspend(&mut lower.turn, volume))
     }
 }
 
 /// Refuses unless the asking process is the volume's only writer.
-fn held_by_asker(turn: &Turn, access: &Access, key: RequestKey, name: &Name) -> Result<VolumeId, Refusal> {
+fn held_by_asker(turn: &Turn, access: &Access, key: RequestKey, name: &Name) -> Outcome<VolumeId> {
     let volume = turn.volume_id(name)?;
     let asker = turn.state().session(key.session).map(|session| session.instance);
     match turn.state().writer_of(volume) {

@@ -8,17 +8,15 @@ use csnap_proto::{Epoch, Name, RequestToken, SHARED, Target, VolumeId};
 
 use super::Operations;
 use super::snapshot_queue::Then;
-use crate::core::access::{Access, Act};
-use crate::core::data::Data;
+use crate::core::access::Act;
 use crate::core::turn::{RequestKey, Turn};
+use crate::core::{Lower, Outcome};
 use crate::state::{Record, Volume};
 
 impl Operations {
     pub(super) fn on_volume_rollback(
         &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
+        lower: &mut Lower,
         key: RequestKey,
         target: &Target,
         identity: (VolumeId, Epoch),
@@ -27,28 +25,22 @@ impl Operations {
     ) {
         let to = identity.1;
         match self
-            .check_identity(turn, target, identity)
-            .and_then(|of| self.check_rollback(turn, access, of, to))
+            .check_identity(&lower.turn, target, identity)
+            .and_then(|of| self.check_rollback(lower, of, to))
         {
             Ok(true) => {
                 let kept = Target { volume: target.volume.clone(), snapshot: Some(keep) };
-                self.create_snapshots(turn, access, data, key, &[kept], token, Then::RollBack { to });
+                self.create_snapshots(lower, key, &[kept], token, Then::RollBack { to });
             }
-            Ok(false) => turn.answer(key, Ok(OperatorReply::MustCopy)),
-            Err(refusal) => turn.answer(key, Err(refusal)),
+            Ok(false) => lower.turn.answer(key, Ok(OperatorReply::MustCopy)),
+            Err(refusal) => lower.turn.answer(key, Err(refusal)),
         }
     }
 
     /// Whether the rollback can be instant. Refuses if it is not possible at all.
-    pub(super) fn check_rollback(
-        &self,
-        turn: &Turn,
-        access: &Access,
-        of: &Volume,
-        to: Epoch,
-    ) -> Result<bool, Refusal> {
+    pub(super) fn check_rollback(&self, lower: &Lower, of: &Volume, to: Epoch) -> Outcome<bool> {
         let name = &of.name;
-        if turn.state().snapshot(of.id, to).is_none() {
+        if lower.turn.state().snapshot(of.id, to).is_none() {
             let reason = format!("cannot roll back {name}: the snapshot no longer exists");
             return Err(Refusal::new(RefusalKind::NotFound, reason));
         }
@@ -57,18 +49,13 @@ impl Operations {
             return Ok(false);
         }
         check_rollbacks_left(of, 1)?;
-        access.check_owners(turn, (of.id, None), Act::RollBack)?;
-        self.check_size_stays(turn, access, of, to).map(|()| true)
+        lower.access.check_owners(&lower.turn, (of.id, None), Act::RollBack)?;
+        self.check_size_stays(lower, of, to).map(|()| true)
     }
 
     /// Refuses where the volume would get another size under a guest.
-    pub(super) fn check_size_stays(
-        &self,
-        turn: &Turn,
-        access: &Access,
-        of: &Volume,
-        to: Epoch,
-    ) -> Result<(), Refusal> {
+    pub(super) fn check_size_stays(&self, lower: &Lower, of: &Volume, to: Epoch) -> Outcome<()> {
+        let Lower { turn, access, .. } = lower;
         let (name, is) = (&of.name, of.size_bytes);
         let was = turn.state().snapshot(of.id, to).map_or(is, |snapshot| snapshot.size_bytes);
         if was == is {
@@ -103,7 +90,7 @@ impl Operations {
     }
 }
 
-pub(super) fn check_rollbacks_left(of: &Volume, needed: usize) -> Result<(), Refusal> {
+pub(super) fn check_rollbacks_left(of: &Volume, needed: usize) -> Outcome<()> {
     if of.rollbacks_left() >= needed {
         return Ok(());
     }

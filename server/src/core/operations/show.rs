@@ -9,11 +9,9 @@ use csnap_proto::message::operate::{
 use csnap_proto::{Epoch, Name, RequestToken, Target, VolumeId};
 
 use super::Operations;
-use crate::core::TaskDone;
 use crate::core::access::{Access, why_suspended};
-use crate::core::data::Data;
-use crate::core::space::Space;
 use crate::core::turn::{Page, RequestKey, Turn, unfinished};
+use crate::core::{Lower, Outcome, Space, TaskDone};
 use crate::state::{Origin, Session, Snapshot, Volume};
 
 /// The most attachments that one row lists. A snapshot can have any number of readers.
@@ -24,33 +22,25 @@ const _: () = assert!(csnap_proto::limits::WRITERS_MAX <= ATTACHMENTS_SHOWN_MAX)
 
 impl Operations {
     /// The answer to a request that only looks at the state; `None` for any other.
-    pub(super) fn query(
-        &self,
-        turn: &Turn,
-        access: &Access,
-        data: &Data,
-        space: &Space,
-        request: &OperatorRequest,
-    ) -> Option<Result<OperatorReply, Refusal>> {
+    pub(super) fn query(&self, lower: &Lower, request: &OperatorRequest) -> Option<Outcome> {
+        let Lower { turn, access, space, .. } = lower;
         use OperatorRequest as R;
         Some(match request {
-            R::VolumeList { after } => Ok(self.list_volumes(turn, access, data, after.as_ref())),
+            R::VolumeList { after } => Ok(self.list_volumes(lower, after.as_ref())),
             R::VolumeShow { name } => {
-                turn.volume_id(name).map(|id| OperatorReply::Volume(self.volume_info(turn, access, data, id)))
+                turn.volume_id(name).map(|id| OperatorReply::Volume(self.volume_info(lower, id)))
             }
-            R::SnapshotList { volume, after } => {
-                self.list_snapshots(turn, access, volume.clone(), after.clone())
-            }
+            R::SnapshotList { volume, after } => self.list_snapshots(lower, volume.clone(), after.clone()),
             R::SnapshotShow { target } => turn
                 .any_snapshot_id(target)
-                .map(|(v, e)| OperatorReply::Snapshot(self.snapshot_info(turn, access, v, e))),
+                .map(|(v, e)| OperatorReply::Snapshot(self.snapshot_info(lower, v, e))),
             R::Diff { from, to, after } => diff(turn, from, to, *after),
             R::Mapped { volume, after } => match turn.state().mapped(*volume, *after) {
                 Some((ranges, next)) => Ok(OperatorReply::Mapped(ranges, next)),
                 None => Err(Refusal::new(RefusalKind::NotFound, "the volume no longer exists")),
             },
             R::MergeBacklog { from } => Ok(space.merge_backlog(turn, access, *from)),
-            R::SnapshotsWeigh { targets } => self.weigh(turn, space, targets),
+            R::SnapshotsWeigh { targets } => self.weigh(lower, targets),
             R::SpaceHeldFrom { name, from, with } => {
                 held_by_snapshots(turn, name, *from, *with).map(OperatorReply::HeldPage)
             }
@@ -60,17 +50,19 @@ impl Operations {
     }
 
     /// One page of the volumes that are not hidden, ordered by name.
-    fn list_volumes(&self, turn: &Turn, access: &Access, data: &Data, after: Option<&Name>) -> OperatorReply {
+    fn list_volumes(&self, lower: &Lower, after: Option<&Name>) -> OperatorReply {
         let mut page = Page::new();
-        let shown = turn
+        let shown = lower
+            .turn
             .state()
             .volumes_by_name(after)
-            .filter(|v| v.importer.is_none() && !turn.is_hidden_in_trash(v.id));
-        let more = shown.map(|v| self.volume_info(turn, access, data, v.id)).any(|row| !page.take(row));
+            .filter(|v| v.importer.is_none() && !lower.turn.is_hidden_in_trash(v.id));
+        let more = shown.map(|v| self.volume_info(lower, v.id)).any(|row| !page.take(row));
         OperatorReply::Volumes { rows: page.rows, more }
     }
 
-    pub(crate) fn volume_info(&self, turn: &Turn, access: &Access, data: &Data, id: VolumeId) -> VolumeInfo {
+    pub(crate) fn volume_info(&self, lower: &Lower, id: VolumeId) -> VolumeInfo {
+        let Lower { turn, access, data, .. } = lower;
         let volume = turn.state().volume(id).expect("callers looked it up");
         let attached: Vec<Attachment> = turn
             .state()
@@ -108,13 +100,8 @@ impl Operations {
         }
     }
 
-    pub(super) fn snapshot_info(
-        &self,
-        turn: &Turn,
-        access: &Access,
-        volume: VolumeId,
-        epoch: Epoch,
-    ) -> SnapshotInfo {
+    pub(super) fn snapshot_info(&self, lower: &Lower, volume: VolumeId, epoch: Epoch) -> SnapshotInfo {
+        let Lower { turn, access, .. } = lower;
         let name = turn.state().volume(volume).map(|v| v.name.clone()).expect("callers looked it up");
         let snapshot = turn.state().snapshot(volume, epoch).expect("callers looked it up");
         SnapshotInfo {
@@ -134,13 +121,8 @@ impl Operations {
     }
 
     /// One page, ordered by (volume name, epoch).
-    fn list_snapshots(
-        &self,
-        turn: &Turn,
-        access: &Access,
-        only: Option<Name>,
-        after: Option<(Name, Epoch)>,
-    ) -> Result<OperatorReply, Refusal> {
+    fn list_snapshots(&self, lower: &Lower, only: Option<Name>, after: Option<(Name, Epoch)>) -> Outcome {
+        let Lower { turn, .. } = lower;
         if let Some(name) = &only {
             turn.volume_id(name)?;
         }
@@ -158,7 +140,7 @@ impl Operations {
         for (Volume { id: volume, .. }, from) in begun.into_iter().chain(others).filter(wanted) {
             let volume = *volume;
             for snapshot in turn.state().snapshots_from(volume, from).filter(|it| !it.is_partial()) {
-                if !page.take(self.snapshot_info(turn, access, volume, snapshot.epoch)) {
+                if !page.take(self.snapshot_info(lower, volume, snapshot.epoch)) {
                     return Ok(OperatorReply::Snapshots { rows: page.rows, more: true });
                 }
             }
@@ -205,12 +187,7 @@ impl Operations {
 }
 
 /// A page of the space that a volume's snapshots hold, alone or in ranges. `with` selects the ranges that include one snapshot.
-fn held_by_snapshots(
-    turn: &Turn,
-    name: &Name,
-    from: Epoch,
-    with: Option<Epoch>,
-) -> Result<HeldPage, Refusal> {
+fn held_by_snapshots(turn: &Turn, name: &Name, from: Epoch, with: Option<Epoch>) -> Outcome<HeldPage> {
     let volume = turn.volume_id(name)?;
     let (mut held, mut next) = turn.state().held_by_snapshots(volume, from);
     if let Some(with) = with {
@@ -252,12 +229,7 @@ fn attachment(turn: &Turn, access: &Access, session: &Session) -> Attachment {
 }
 
 /// One page of the changes between two snapshots, since a snapshot, or from a snapshot to its clone.
-fn diff(
-    turn: &Turn,
-    from: &Target,
-    to: &Target,
-    after: Option<BirthCursor>,
-) -> Result<OperatorReply, Refusal> {
+fn diff(turn: &Turn, from: &Target, to: &Target, after: Option<BirthCursor>) -> Outcome {
     let to_epoch = match &to.snapshot {
         Some(_) => Some(turn.snapshot_id(to)?.1),
         None => None,

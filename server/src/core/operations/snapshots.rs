@@ -14,9 +14,8 @@ use super::Operations;
 use super::snapshot_queue::{Create, Phase, Then};
 use super::timing::CreateClock;
 use crate::core::access::{Access, Act};
-use crate::core::data::Data;
 use crate::core::turn::{RequestKey, Turn, Work, check_not_reserved};
-use crate::core::{BatchId, ByVolume};
+use crate::core::{BatchId, ByVolume, Lower, Outcome};
 use crate::state::{Record, Restoring};
 
 /// The step in which a request begins to drain.
@@ -33,29 +32,27 @@ impl Operations {
     /// Takes snapshots, and applies `then` to their volumes in the same step.
     pub(crate) fn create_snapshots(
         &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
+        lower: &mut Lower,
         requester: RequestKey,
         targets: &[Target],
         token: RequestToken,
         then: Then,
     ) {
-        let names = match self.names_to_create(turn, targets, token, then) {
+        let names = match self.names_to_create(&lower.turn, targets, token, then) {
             Ok(names) if names.is_empty() => {
-                let made = targets.iter().filter_map(|target| turn.snapshot_id(target).ok()).collect();
-                return turn.answer(requester, Ok(self.made(turn, access, made)));
+                let made = targets.iter().filter_map(|target| lower.turn.snapshot_id(target).ok()).collect();
+                return lower.turn.answer(requester, Ok(self.made(lower, made)));
             }
             Ok(names) => names,
-            Err(refusal) => return turn.answer(requester, Err(refusal)),
+            Err(refusal) => return lower.turn.answer(requester, Err(refusal)),
         };
-        let clock = CreateClock::start(turn.now());
-        let by = turn.now().after(turn.config().drain_timeout);
+        let clock = CreateClock::start(lower.turn.now());
+        let by = lower.turn.now().after(lower.turn.config().drain_timeout);
         let volumes = names.iter().map(|(volume, _)| *volume).collect();
-        let (phases, asked) = (ByVolume::new(), turn.now());
+        let (phases, asked) = (ByVolume::new(), lower.turn.now());
         let create = Create { token, names, volumes, then, phases, asked, deferred_until: None, by, clock };
         self.creates.add(requester, create);
-        self.begin_create(turn, access, data, requester, Begun::AsAsked);
+        self.begin_create(lower, requester, Begun::AsAsked);
     }
 
     /// The snapshots to take. The list is empty if this same request has taken them before.
@@ -65,7 +62,7 @@ impl Operations {
         targets: &[Target],
         token: RequestToken,
         then: Then,
-    ) -> Result<Vec<(VolumeId, Name)>, Refusal> {
+    ) -> Outcome<Vec<(VolumeId, Name)>> {
         let mut names: Vec<(VolumeId, Name)> = Vec::new();
         for target in targets {
             let volume = turn.state().volume(turn.volume_id(&target.volume)?).expect("just looked up");
@@ -112,105 +109,92 @@ impl Operations {
     }
 
     /// Asks all writers to drain, if the request is first in all its queues.
-    fn begin_create(
-        &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
-        key: RequestKey,
-        begun: Begun,
-    ) {
+    fn begin_create(&mut self, lower: &mut Lower, key: RequestKey, begun: Begun) {
         if !self.creates.may_begin(key) {
             return;
         }
-        let by = turn.now().after(turn.config().drain_timeout);
+        let by = lower.turn.now().after(lower.turn.config().drain_timeout);
         let Some(create) = self.creates.get_mut(key) else { return };
         create.by = by;
         for volume in create.volumes.clone() {
-            if let Err(refusal) = self.begin_drain(turn, access, volume, key, begun) {
-                return self.fail_create(turn, access, data, key, refusal);
+            if let Err(refusal) = self.begin_drain(lower, volume, key, begun) {
+                return self.fail_create(lower, key, refusal);
             }
         }
-        self.record_if_at_rest(turn, access, data, key);
+        self.record_if_at_rest(lower, key);
     }
 
     /// Records the snapshots if every volume is drained and durable.
-    pub(crate) fn record_if_at_rest(
-        &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
-        key: RequestKey,
-    ) {
-        self.wait_for_presyncs(turn, access, data, key);
+    pub(crate) fn record_if_at_rest(&mut self, lower: &mut Lower, key: RequestKey) {
+        self.wait_for_presyncs(lower, key);
         let Some(create) = self.creates.get(key).filter(|create| create.is_at_rest()) else { return };
-        if let Err(refusal) = self.check_still_wanted(turn, access, key, create) {
-            return self.fail_create(turn, access, data, key, refusal);
+        if let Err(refusal) = self.check_still_wanted(lower, key, create) {
+            return self.fail_create(lower, key, refusal);
         }
-        if !turn.has_pages_for(Work::Snapshot(key), || rehearse_create(turn, create)) {
+        if !lower.turn.has_pages_for(Work::Snapshot(key), || rehearse_create(&lower.turn, create)) {
             return;
         }
         let (names, token, then) = (create.names.clone(), create.token, create.then);
         let mut made = Vec::new();
         for (volume, name) in names {
             let (epoch, size_bytes) =
-                turn.state().volume(volume).map(|v| (v.epoch, v.size_bytes)).expect("just looked up");
-            let created =
-                if let Then::Open { created: Some(created), .. } = then { created } else { turn.wall() };
+                lower.turn.state().volume(volume).map(|v| (v.epoch, v.size_bytes)).expect("just looked up");
+            let created = if let Then::Open { created: Some(created), .. } = then {
+                created
+            } else {
+                lower.turn.wall()
+            };
             let token = identity(volume, token, then);
             if matches!(then, Then::RollBack { .. } | Then::Block { .. }) {
-                access.on_content_replaced(turn, volume);
+                lower.access.on_content_replaced(&mut lower.turn, volume);
             }
             if matches!(then, Then::Flatten) {
-                turn.record(Record::VolumeFlattened { volume });
+                lower.turn.record(Record::VolumeFlattened { volume });
             }
             assert!(
                 self.creates.is_active(volume),
                 "a snapshot is recorded by the first request in the queue"
             );
-            turn.record(Record::SnapshotCreate { volume, epoch, name, size_bytes, created, token });
+            lower.turn.record(Record::SnapshotCreate { volume, epoch, name, size_bytes, created, token });
             made.push((volume, epoch));
             match then {
-                Then::Nothing => self.label_created(turn, key, (volume, Some(epoch))),
+                Then::Nothing => self.label_created(&mut lower.turn, key, (volume, Some(epoch))),
                 Then::Flatten => {
                     made.pop();
-                    turn.record(Record::SnapshotDelete { volume, epoch });
+                    lower.turn.record(Record::SnapshotDelete { volume, epoch });
                 }
-                Then::RollBack { to } => self.roll_back(turn, volume, to),
+                Then::RollBack { to } => self.roll_back(&mut lower.turn, volume, to),
                 Then::Block { to, by } => {
                     let restoring = Some(Restoring { to, by, kept: epoch });
-                    turn.record(Record::VolumeRestore { volume, restoring });
+                    lower.turn.record(Record::VolumeRestore { volume, restoring });
                 }
-                Then::Open { .. } if turn.state().volume(volume).is_some_and(|v| v.importer.is_some()) => {
-                    turn.record(Record::VolumePublish { volume });
+                Then::Open { .. }
+                    if lower.turn.state().volume(volume).is_some_and(|v| v.importer.is_some()) =>
+                {
+                    lower.turn.record(Record::VolumePublish { volume });
                 }
-                Then::Open { .. } if turn.writer_of_draft(volume).is_some() => {}
-                Then::Open { forget, .. } => self.open_restored(turn, access, data, volume, forget),
+                Then::Open { .. } if lower.turn.writer_of_draft(volume).is_some() => {}
+                Then::Open { forget, .. } => self.open_restored(lower, volume, forget),
             }
         }
-        let clock = self.end_create(turn, access, data, key);
-        let reply = self.made(turn, access, made);
-        turn.answer(key, Ok(reply));
-        let settled_with = turn.mark_batch();
-        clock.into_iter().for_each(|clock| self.creates.timing.record(clock, turn.now(), settled_with));
+        let clock = self.end_create(lower, key);
+        let reply = self.made(lower, made);
+        lower.turn.answer(key, Ok(reply));
+        let settled_with = lower.turn.mark_batch();
+        clock.into_iter().for_each(|clock| self.creates.timing.record(clock, lower.turn.now(), settled_with));
     }
 
     /// The reply describes a single snapshot. Descriptions of several could exceed a frame.
-    fn made(&self, turn: &Turn, access: &Access, snapshots: Vec<(VolumeId, Epoch)>) -> OperatorReply {
+    fn made(&self, lower: &Lower, snapshots: Vec<(VolumeId, Epoch)>) -> OperatorReply {
         match snapshots[..] {
-            [(volume, epoch)] => OperatorReply::Snapshot(self.snapshot_info(turn, access, volume, epoch)),
+            [(volume, epoch)] => OperatorReply::Snapshot(self.snapshot_info(lower, volume, epoch)),
             _ => OperatorReply::Done,
         }
     }
 
     /// Repeats the request's checks, because the state may have changed while it waited.
-    fn check_still_wanted(
-        &self,
-        turn: &Turn,
-        access: &Access,
-        key: RequestKey,
-        create: &Create,
-    ) -> Result<(), Refusal> {
+    fn check_still_wanted(&self, lower: &Lower, key: RequestKey, create: &Create) -> Outcome<()> {
+        let Lower { turn, access, .. } = lower;
         for (volume, name) in &create.names {
             let gone = || Refusal::new(RefusalKind::NotFound, "the volume no longer exists");
             let of = turn.state().volume(*volume).ok_or_else(gone)?;
@@ -224,7 +208,7 @@ impl Operations {
                 self.check_flatten(turn, of)?;
             }
             if let Then::RollBack { to } = create.then
-                && !self.check_rollback(turn, access, of, to)?
+                && !self.check_rollback(lower, of, to)?
             {
                 let reason =
                     format!("{} changed and can no longer be rolled back instantly; try again", of.name);
@@ -254,42 +238,30 @@ impl Operations {
         Ok(())
     }
 
-    pub(super) fn fail_create(
-        &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
-        key: RequestKey,
-        refusal: Refusal,
-    ) {
-        self.end_create(turn, access, data, key);
-        turn.answer(key, Err(refusal));
+    pub(super) fn fail_create(&mut self, lower: &mut Lower, key: RequestKey, refusal: Refusal) {
+        self.end_create(lower, key);
+        lower.turn.answer(key, Err(refusal));
     }
 
     /// Resumes the writers, and begins the requests that waited for this one.
-    fn end_create(
-        &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
-        key: RequestKey,
-    ) -> Option<CreateClock> {
+    fn end_create(&mut self, lower: &mut Lower, key: RequestKey) -> Option<CreateClock> {
         let (create, next) = self.creates.remove(key)?;
         for (&volume, phase) in &create.phases {
-            phase.stopped().for_each(|conn| self.resume(turn, data, volume, conn, create.token));
+            phase.stopped().for_each(|conn| self.resume(lower, volume, conn, create.token));
         }
-        next.into_iter().for_each(|next| self.begin_create(turn, access, data, next, Begun::Later));
+        next.into_iter().for_each(|next| self.begin_create(lower, next, Begun::Later));
         Some(create.clock)
     }
 
     /// Fails the requests whose writers have not drained in time.
-    pub(crate) fn expire_creates(&mut self, turn: &mut Turn, access: &mut Access, data: &mut Data) {
-        for key in self.creates.late(turn.now()) {
-            self.wait_behind_deferred(turn, key);
+    pub(crate) fn expire_creates(&mut self, lower: &mut Lower) {
+        for key in self.creates.late(lower.turn.now()) {
+            self.wait_behind_deferred(&lower.turn, key);
             // The end of another request may have just let this one begin.
-            if let Some(create) = self.creates.get(key).filter(|create| create.is_late(turn.now())) {
-                let refusal = Refusal::new(RefusalKind::TimedOut, why_late(turn, access, create));
-                self.fail_create(turn, access, data, key, refusal);
+            if let Some(create) = self.creates.get(key).filter(|create| create.is_late(lower.turn.now())) {
+                let refusal =
+                    Refusal::new(RefusalKind::TimedOut, why_late(&lower.turn, &lower.access, create));
+                self.fail_create(lower, key, refusal);
             }
         }
     }

@@ -13,9 +13,8 @@ use csnap_proto::{Epoch, InstanceId, Name, RequestToken, VolumeId};
 use super::Operations;
 use super::rollback::check_rollbacks_left;
 use crate::core::access::{Access, Act};
-use crate::core::canary::Canary;
-use crate::core::space::Space;
 use crate::core::turn::{RequestKey, Turn, Work};
+use crate::core::{Canary, Lower, Outcome, Space};
 use crate::state::{Record, Restoring, Volume};
 
 /// Parked data waits this long for its stream to be resumed.
@@ -24,40 +23,42 @@ const PARKED_FOR_MS: u64 = 7 * 86_400_000;
 impl Operations {
     pub(super) fn on_staging(
         &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
+        lower: &mut Lower,
         key: RequestKey,
         request: &StagingRequest,
-    ) -> Result<OperatorReply, Refusal> {
+    ) -> Outcome {
         let (records, reply) = match *request {
             StagingRequest::Begin { ref base, identity, in_place } => {
-                self.check_identity(turn, base, identity)?;
-                return self.begin_staging(turn, access, key, identity, in_place);
+                self.check_identity(&lower.turn, base, identity)?;
+                return self.begin_staging(lower, key, identity, in_place);
             }
             StagingRequest::Resume(volume, token) => {
-                let is_resumed =
-                    self.reserved_by(turn, access, key, volume)?.parked().is_some_and(|it| it.token == token);
+                let is_resumed = self
+                    .reserved_by(&lower.turn, &lower.access, key, volume)?
+                    .parked()
+                    .is_some_and(|it| it.token == token);
                 (
-                    records_for(turn, request),
+                    records_for(&lower.turn, request),
                     if is_resumed { OperatorReply::Resumed } else { OperatorReply::Done },
                 )
             }
             StagingRequest::Abandon(volume, _) => {
-                self.reserved_by(turn, access, key, volume)?;
-                self.parked_by.retain(|_, by| turn.state().session(*by).is_some());
+                self.reserved_by(&lower.turn, &lower.access, key, volume)?;
+                self.parked_by.retain(|_, by| lower.turn.state().session(*by).is_some());
                 self.parked_by.insert(volume, key.session);
-                (records_for(turn, request), OperatorReply::Done)
+                (records_for(&lower.turn, request), OperatorReply::Done)
             }
             StagingRequest::Branch(volume, to) => {
-                let is_own = instance_of(turn, key).is_some_and(|asker| turn.is_draft_of(volume, asker));
-                let of = turn.state().volume(volume).filter(|of| is_own && of.importer.is_none());
+                let is_own =
+                    instance_of(&lower.turn, key).is_some_and(|asker| lower.turn.is_draft_of(volume, asker));
+                let of = lower.turn.state().volume(volume).filter(|of| is_own && of.importer.is_none());
                 let gone =
                     || Refusal::new(RefusalKind::NotFound, "the unfinished copy was deleted or taken over");
-                self.check_can_branch(turn, access, of.ok_or_else(gone)?, to)?;
-                (records_for(turn, request), OperatorReply::Done)
+                self.check_can_branch(&lower.turn, &lower.access, of.ok_or_else(gone)?, to)?;
+                (records_for(&lower.turn, request), OperatorReply::Done)
             }
         };
-        records.into_iter().for_each(|record| turn.record(record));
+        records.into_iter().for_each(|record| lower.turn.record(record));
         Ok(reply)
     }
 
@@ -72,12 +73,12 @@ impl Operations {
 
     fn begin_staging(
         &self,
-        turn: &mut Turn,
-        access: &mut Access,
+        lower: &mut Lower,
         key: RequestKey,
         (volume, base): (VolumeId, Epoch),
         in_place: bool,
-    ) -> Result<OperatorReply, Refusal> {
+    ) -> Outcome {
+        let Lower { turn, access, .. } = lower;
         let of = turn.state().volume(volume).expect("the caller looked it up");
         turn.check_not_deleted(volume)?;
         let writer = turn.state().holder_of(volume);
@@ -129,7 +130,7 @@ impl Operations {
         access: &Access,
         key: RequestKey,
         volume: VolumeId,
-    ) -> Result<&'a Volume, Refusal> {
+    ) -> Outcome<&'a Volume> {
         let of = turn.state().volume(volume);
         let restoring = of.and_then(|of| of.restoring).filter(|it| it.is_receive() && it.by == key.session);
         let (of, restoring) = of.zip(restoring).ok_or_else(|| {
@@ -141,7 +142,7 @@ impl Operations {
         self.check_can_branch(turn, access, of, restoring.to).map(|()| of)
     }
 
-    fn check_can_branch(&self, turn: &Turn, access: &Access, of: &Volume, to: Epoch) -> Result<(), Refusal> {
+    fn check_can_branch(&self, turn: &Turn, access: &Access, of: &Volume, to: Epoch) -> Outcome<()> {
         turn.check_not_deleted(of.id)?;
         if turn.state().snapshot(of.id, to).is_none() || !of.is_settled(to) {
             return Err(Refusal::new(
@@ -156,7 +157,7 @@ impl Operations {
         check_rollbacks_left(of, 1)
     }
 
-    fn check_no_snapshot_begins(&self, of: &Volume) -> Result<(), Refusal> {
+    fn check_no_snapshot_begins(&self, of: &Volume) -> Outcome<()> {
         if !self.creates.is_pending(of.id) {
             return Ok(());
         }
@@ -164,7 +165,8 @@ impl Operations {
     }
 
     /// In the background: rolls back one volume whose receiver is gone, or drops one parked stream.
-    pub(crate) fn tidy_staging(&self, turn: &mut Turn, access: &Access, space: &Space) {
+    pub(crate) fn tidy_staging(&self, lower: &mut Lower) {
+        let Lower { turn, access, space, .. } = lower;
         let undo = |of: &Volume| {
             let to = of.restoring.filter(|_| access.is_interrupted(turn, of))?.to;
             self.check_can_branch(turn, access, of, to).is_ok().then(|| records_to_branch(turn, of, to, None))

@@ -6,11 +6,8 @@ use csnap_proto::message::operate::{ContentHash, OperatorReply, Refusal, Refusal
 use csnap_proto::{ChunkSize, Epoch, Name, SessionId, Target, VolumeId};
 
 use super::{Awaited, Operations};
-use crate::core::access::Access;
-use crate::core::data::Data;
-use crate::core::space::Space;
 use crate::core::turn::{RequestKey, Turn, check_not_reserved};
-use crate::core::{Task, TaskId};
+use crate::core::{Lower, Outcome, Task, TaskId};
 use crate::state::{Origin, PolicyRecord, Record};
 
 #[derive(Debug)]
@@ -90,37 +87,37 @@ impl Operations {
 
     pub(super) fn finish_create(
         &mut self,
-        turn: &mut Turn,
-        access: &Access,
-        data: &Data,
-        space: &Space,
+        lower: &mut Lower,
         key: RequestKey,
         volume: NewVolume,
-        origin: Result<Origin, Refusal>,
+        origin: Outcome<Origin>,
     ) {
         assert!(self.names.remove(&volume.name), "a new volume holds its name");
-        assert!(turn.state().volume_by_name(&volume.name).is_none(), "nobody has taken a name that was held");
+        assert!(
+            lower.turn.state().volume_by_name(&volume.name).is_none(),
+            "nobody has taken a name that was held"
+        );
         let origin = match origin {
             Ok(origin) => origin,
-            Err(refusal) => return turn.answer(key, Err(refusal)),
+            Err(refusal) => return lower.turn.answer(key, Err(refusal)),
         };
-        if let Err(refusal) = check_source(turn, &volume) {
-            turn.after_commit(space.removal_of(turn, volume.id));
-            return turn.answer(key, Err(refusal));
+        if let Err(refusal) = check_source(&lower.turn, &volume) {
+            lower.turn.after_commit(lower.space.removal_of(&lower.turn, volume.id));
+            return lower.turn.answer(key, Err(refusal));
         }
         // A writable view is temporary, so it must not change its parent's layout.
         if let (NewLayout::Clone(parent, epoch), None) = (volume.layout, volume.importer) {
-            self.conversion_to_thin(turn, data, parent, epoch)
+            self.conversion_to_thin(lower, parent, epoch)
                 .into_iter()
-                .for_each(|record| turn.record(record));
+                .for_each(|record| lower.turn.record(record));
         }
-        turn.record(Record::VolumeCreate {
+        lower.turn.record(Record::VolumeCreate {
             id: volume.id,
             name: volume.name,
             size_bytes: volume.size_bytes,
             chunk: volume.chunk,
             origin,
-            created: turn.wall(),
+            created: lower.turn.wall(),
             importer: volume.importer,
         });
         let thin = match volume.layout {
@@ -129,14 +126,14 @@ impl Operations {
             NewLayout::Clone(parent, epoch) => Some((Epoch::FIRST, Some((parent, epoch)))),
         };
         if let Some((from, parent)) = thin {
-            turn.record(Record::VolumeThin { volume: volume.id, from, parent });
+            lower.turn.record(Record::VolumeThin { volume: volume.id, from, parent });
         }
-        self.label_created(turn, key, (volume.id, None));
-        let info = self.volume_info(turn, access, data, volume.id);
-        turn.answer(key, Ok(OperatorReply::Volume(info)));
+        self.label_created(&mut lower.turn, key, (volume.id, None));
+        let info = self.volume_info(lower, volume.id);
+        lower.turn.answer(key, Ok(OperatorReply::Volume(info)));
     }
 
-    pub(super) fn publish_volume(&self, turn: &mut Turn, name: &Name) -> Result<OperatorReply, Refusal> {
+    pub(super) fn publish_volume(&self, turn: &mut Turn, name: &Name) -> Outcome {
         let volume = turn.volume_id(name)?;
         if turn.state().volume(volume).is_none_or(|v| v.importer.is_none()) {
             return Err(Refusal::new(RefusalKind::Invalid, format!("{name} is not being imported")));
@@ -146,13 +143,8 @@ impl Operations {
     }
 
     /// Returns the volume if it may be renamed now.
-    pub(crate) fn check_rename(
-        &self,
-        turn: &Turn,
-        access: &Access,
-        from: &Name,
-        to: &Name,
-    ) -> Result<VolumeId, Refusal> {
+    pub(crate) fn check_rename(&self, lower: &Lower, from: &Name, to: &Name) -> Outcome<VolumeId> {
+        let Lower { turn, access, .. } = lower;
         let volume = turn.volume_id(from)?;
         if self.is_name_taken(turn, to) {
             return Err(Refusal::new(
@@ -177,7 +169,7 @@ impl Operations {
         turn: &mut Turn,
         target: &Target,
         to: Name,
-    ) -> Result<(VolumeId, Epoch), Refusal> {
+    ) -> Outcome<(VolumeId, Epoch)> {
         let (volume, epoch) = turn.snapshot_id(target)?;
         turn.check_not_trashed(volume)?;
         check_not_reserved(&to)?;
@@ -200,7 +192,7 @@ impl Operations {
         turn: &mut Turn,
         target: &Target,
         priority: Option<i8>,
-    ) -> Result<OperatorReply, Refusal> {
+    ) -> Outcome {
         let (volume, epoch) = turn.snapshot_id(target)?;
         let Some(priority) = priority else {
             return Ok(OperatorReply::Priority(turn.state().priority(volume, epoch)));
@@ -215,7 +207,7 @@ impl Operations {
         volume: VolumeId,
         epoch: Epoch,
         read: Option<ContentHash>,
-    ) -> Result<OperatorReply, Refusal> {
+    ) -> Outcome {
         if turn.state().snapshot(volume, epoch).is_none() {
             return Err(Refusal::new(RefusalKind::NotFound, "the snapshot no longer exists"));
         }
@@ -228,17 +220,11 @@ impl Operations {
 
     /// The record that converts an in-place volume to thin for its first clone, if it is detached and unchanged since the
     /// snapshot. Its clones then read it without messages.
-    fn conversion_to_thin(
-        &self,
-        turn: &Turn,
-        data: &Data,
-        volume: VolumeId,
-        snapshot: Epoch,
-    ) -> Option<Record> {
-        let of = turn.state().volume(volume)?;
-        let is_idle = turn.state().writer_of(volume).is_none()
+    fn conversion_to_thin(&self, lower: &Lower, volume: VolumeId, snapshot: Epoch) -> Option<Record> {
+        let of = lower.turn.state().volume(volume)?;
+        let is_idle = lower.turn.state().writer_of(volume).is_none()
             && of.restoring.is_none()
-            && !data.has_pending_grants(volume)
+            && !lower.data.has_pending_grants(volume)
             && !self.creates.will_block_or_open(volume);
         let converts = is_idle
             && of.origin == Origin::Pool
@@ -254,17 +240,17 @@ impl Operations {
         }
     }
 
-    pub(crate) fn rehearse_new_volume(&self, turn: &Turn, data: &Data, task: TaskId) {
+    pub(crate) fn rehearse_new_volume(&self, lower: &Lower, task: TaskId) {
         if let Some(Awaited::CreateVolume { volume, .. }) = self.tasks.get(&task)
             && let NewLayout::Clone(parent, epoch) = volume.layout
         {
-            turn.state().rehearse(self.conversion_to_thin(turn, data, parent, epoch).as_slice());
+            lower.turn.state().rehearse(self.conversion_to_thin(lower, parent, epoch).as_slice());
         }
     }
 }
 
 /// Refuses if the new volume's parent or importer has gone while its file was created.
-fn check_source(turn: &Turn, volume: &NewVolume) -> Result<(), Refusal> {
+fn check_source(turn: &Turn, volume: &NewVolume) -> Outcome<()> {
     if volume.importer.is_some_and(|session| turn.state().session(session).is_none()) {
         return Err(Refusal::new(
             RefusalKind::Denied,

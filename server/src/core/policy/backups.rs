@@ -7,16 +7,16 @@ use std::collections::BTreeMap;
 use csnap_proto::message::label::{
     DRAFT, DRAFT_OF, FOR_SCHEDULE, KEEP, Labels, PENDING, REPOSITORY, RESTORED,
 };
-use csnap_proto::message::operate::Refusal;
 use csnap_proto::{Epoch, Name, VolumeId};
 
 use super::{Policy, retention};
+use crate::core::Outcome;
 use crate::core::turn::{Turn, unfinished};
 use crate::state::{Clock, PolicyRecord, Record, Stamp};
 
 impl Policy {
     /// In the step that renames a volume.
-    pub(super) fn end_draft(&self, turn: &mut Turn, volume: VolumeId) -> Result<(), Refusal> {
+    pub(super) fn end_draft(&self, turn: &mut Turn, volume: VolumeId) -> Outcome<()> {
         match turn.writer_of_draft(volume) {
             None => Ok(()),
             Some("") => self

@@ -15,11 +15,9 @@ use csnap_proto::{Name, RequestToken, SessionId, Target, Time, VolumeId};
 
 use super::Policy;
 use super::schedules::SCHEDULER;
-use crate::core::access::Access;
-use crate::core::canary::Canary;
-use crate::core::data::Data;
 use crate::core::operations::{Operations, Then};
 use crate::core::turn::{RequestKey, Turn};
+use crate::core::{Access, Canary, Lower, Outcome};
 
 /// After a takeover, a node that has a hook connects within this.
 const CONNECTS_WITHIN: Duration = Duration::from_secs(3);
@@ -78,26 +76,24 @@ impl Freezes {
 impl Policy {
     pub(crate) fn create_frozen(
         &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
+        lower: &mut Lower,
         operations: &mut Operations,
         key: RequestKey,
         targets: Vec<Target>,
         token: RequestToken,
     ) {
-        let volumes = match operations.names_to_create(turn, &targets, token, Then::Nothing) {
+        let volumes = match operations.names_to_create(&lower.turn, &targets, token, Then::Nothing) {
             Ok(names) if !names.is_empty() => names.into_iter().map(|(volume, _)| volume).collect(),
             Ok(_) if key.session != SCHEDULER && !targets.is_empty() => {
                 let reason =
                     "the snapshots were created, but may be only crash-consistent: the server failed over";
-                return turn.answer(key, Err(Refusal::new(RefusalKind::TimedOut, reason)));
+                return lower.turn.answer(key, Err(Refusal::new(RefusalKind::TimedOut, reason)));
             }
             // The request is refused or already done, so no guest needs to pause.
-            _ => return operations.create_snapshots(turn, access, data, key, &targets, token, Then::Nothing),
+            _ => return operations.create_snapshots(lower, key, &targets, token, Then::Nothing),
         };
         self.freezes.last_number += 1;
-        let id = (turn.term(), self.freezes.last_number);
+        let id = (lower.turn.term(), self.freezes.last_number);
         self.freezes.jobs.push(Job {
             key,
             id,
@@ -105,7 +101,7 @@ impl Policy {
             token,
             volumes,
             nodes: BTreeMap::new(),
-            asked: turn.now(),
+            asked: lower.turn.now(),
             began: None,
             is_creating: false,
         });
@@ -113,11 +109,11 @@ impl Policy {
 
     pub(crate) fn on_await_freeze(
         &mut self,
-        turn: &mut Turn,
-        access: &Access,
+        lower: &mut Lower,
         key: RequestKey,
         held: Option<(FreezeId, Result<(), String>)>,
     ) {
+        let Lower { turn, access, .. } = lower;
         let peer = access.connection_of(key.session).and_then(|conn| access.peer(conn));
         let Some(node) = peer.map(|peer| peer.node.clone()) else { return };
         let hook = Hook { session: key.session, held, waiting: Some((key, turn.now().after(ANSWER_EVERY))) };
@@ -130,20 +126,14 @@ impl Policy {
     }
 
     /// At each tick, and when a node reports.
-    pub(crate) fn advance_freeze_jobs(
-        &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
-        operations: &mut Operations,
-    ) {
-        self.begin_freezes(turn, access);
+    pub(crate) fn advance_freeze_jobs(&mut self, lower: &mut Lower, operations: &mut Operations) {
+        self.begin_freezes(&lower.turn, &lower.access);
         let outcome = |(index, job): (usize, &Job)| {
-            Some((index, self.outcome_of(turn, access, job).filter(|_| !job.is_creating)?))
+            Some((index, self.outcome_of(&lower.turn, &lower.access, job).filter(|_| !job.is_creating)?))
         };
         if let Some((index, outcome)) = self.freezes.jobs.iter().enumerate().find_map(outcome) {
-            turn.split_batch();
-            self.create_after_freeze(turn, access, data, operations, index, outcome);
+            lower.turn.split_batch();
+            self.create_after_freeze(lower, operations, index, outcome);
         }
     }
 
@@ -216,9 +206,7 @@ impl Policy {
 
     fn create_after_freeze(
         &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
+        lower: &mut Lower,
         operations: &mut Operations,
         index: usize,
         outcome: Result<(), String>,
@@ -226,9 +214,12 @@ impl Policy {
         let job = &mut self.freezes.jobs[index];
         job.is_creating = true;
         let (key, targets, token, volumes) = (job.key, job.targets.clone(), job.token, job.volumes.clone());
-        if !targets.iter().map(|target| turn.volume_id(&target.volume).ok()).eq(volumes.into_iter().map(Some))
+        if !targets
+            .iter()
+            .map(|target| lower.turn.volume_id(&target.volume).ok())
+            .eq(volumes.into_iter().map(Some))
         {
-            return turn.answer(
+            return lower.turn.answer(
                 key,
                 Err(Refusal::new(
                     RefusalKind::Busy,
@@ -239,7 +230,7 @@ impl Policy {
         if let Err(why) = outcome {
             self.freezes.jobs.remove(index);
             if key.session != SCHEDULER {
-                return turn.answer(
+                return lower.turn.answer(
                     key,
                     Err(Refusal::new(RefusalKind::Busy, format!("no snapshot was created: {why}"))),
                 );
@@ -247,18 +238,18 @@ impl Policy {
             // A crash-consistent snapshot is better than none.
             self.scheduler.on_freeze_ended(key.sequence.0, Some(why));
         }
-        operations.create_snapshots(turn, access, data, key, &targets, token, Then::Nothing);
+        operations.create_snapshots(lower, key, &targets, token, Then::Nothing);
     }
 
     /// Ends the job of a request that is being answered, if it has one. A success stands only if no guest can have been thawed yet.
     pub(super) fn end_freeze(
         &mut self,
-        turn: &mut Turn,
-        access: &Access,
+        lower: &mut Lower,
         operations: &mut Operations,
         key: RequestKey,
-        result: Result<OperatorReply, Refusal>,
-    ) -> Result<OperatorReply, Refusal> {
+        result: Outcome,
+    ) -> Outcome {
+        let Lower { turn, access, .. } = lower;
         let Some(index) = self.freezes.jobs.iter().position(|job| job.key == key) else { return result };
         let job = self.freezes.jobs.remove(index);
         let is_frozen = self.outcome_of(turn, access, &job) == Some(Ok(()))

@@ -8,11 +8,11 @@ use csnap_proto::message::policy::{Held, Marks, OWNERS_MAX};
 use csnap_proto::{Epoch, Name, Target, VolumeId};
 
 use super::Policy;
-use crate::core::turn::Turn;
+use crate::core::{Outcome, Turn};
 use crate::state::{PolicyRecord, Record};
 
 impl Policy {
-    pub(super) fn hold(&self, turn: &mut Turn, target: &Target, is_held: bool) -> Result<(), Refusal> {
+    pub(super) fn hold(&self, turn: &mut Turn, target: &Target, is_held: bool) -> Outcome<()> {
         let (volume, epoch) = holdable_snapshot(turn, target)?;
         self.mark(turn, volume, epoch, |marks| Marks { is_held, ..marks });
         Ok(())
@@ -24,7 +24,7 @@ impl Policy {
         target: &Target,
         owner: Name,
         is_held: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Outcome<()> {
         let (volume, epoch) = match target.snapshot {
             Some(_) => holdable_snapshot(turn, target).map(|(volume, epoch)| (volume, Some(epoch)))?,
             None => (self.settable_volume(turn, &target.volume)?, None),
@@ -61,7 +61,7 @@ impl Policy {
     }
 }
 
-fn holdable_snapshot(turn: &Turn, target: &Target) -> Result<(VolumeId, Epoch), Refusal> {
+fn holdable_snapshot(turn: &Turn, target: &Target) -> Outcome<(VolumeId, Epoch)> {
     let (volume, epoch) = turn.snapshot_id(target)?;
     if turn.state().is_doomed(volume, epoch) {
         return Err(turn.goes_with_clones(target, volume, epoch));

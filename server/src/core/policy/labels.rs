@@ -10,8 +10,7 @@ use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::{Epoch, VolumeId};
 
 use super::Policy;
-use crate::core::canary::Canary;
-use crate::core::turn::Turn;
+use crate::core::{Canary, Outcome, Turn};
 use crate::state::{PolicyRecord, Record};
 
 impl Policy {
@@ -22,7 +21,7 @@ impl Policy {
         id: ObjectId,
         changes: Vec<(String, Option<String>)>,
         only_if: Option<(String, Option<String>)>,
-    ) -> Result<Labels, Refusal> {
+    ) -> Outcome<Labels> {
         let stored = turn.state().policies().labels().get(&id).filter(|_| !turn.is_trashed(id.0));
         let before = stored.map(|labels| Labels::clone(labels)).unwrap_or_default();
         let only_if = only_if.filter(|_| !turn.breaks(Canary::IgnoreLabelCondition));
@@ -72,7 +71,7 @@ impl Policy {
     }
 }
 
-fn check_can_be_labelled(turn: &Turn, (volume, epoch): ObjectId) -> Result<(), Refusal> {
+fn check_can_be_labelled(turn: &Turn, (volume, epoch): ObjectId) -> Outcome<()> {
     let exists = match epoch {
         Some(epoch) => {
             turn.state().snapshot(volume, epoch).is_some() && !turn.state().is_doomed(volume, epoch)

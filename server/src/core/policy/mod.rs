@@ -20,7 +20,7 @@ mod scheduler;
 mod schedules;
 mod trash;
 
-use csnap_proto::message::operate::{OperatorReply, Refusal};
+use csnap_proto::message::operate::OperatorReply;
 use csnap_proto::{Name, Target};
 
 use self::freeze::Freezes;
@@ -28,9 +28,9 @@ pub use self::patterns::TRANSIT_PREFIX;
 use self::patterns::is_transit;
 use self::scheduler::Scheduler;
 use self::schedules::SCHEDULER;
-use super::access::Access;
-use super::operations::Operations;
 use super::turn::{RequestKey, Turn};
+use super::{Operations, Outcome};
+use crate::core::Lower;
 use crate::state::Record;
 
 pub(super) struct Policy {
@@ -53,37 +53,35 @@ impl Policy {
     /// Sees the result of every request first. Returns what to tell the operator, or `None` if a schedule made the request.
     pub(super) fn on_answered(
         &mut self,
-        turn: &mut Turn,
-        access: &Access,
+        lower: &mut Lower,
         operations: &mut Operations,
         key: RequestKey,
-        result: Result<OperatorReply, Refusal>,
-    ) -> Option<Result<OperatorReply, Refusal>> {
-        let result = self.end_freeze(turn, access, operations, key, result);
+        result: Outcome,
+    ) -> Option<Outcome> {
+        let result = self.end_freeze(lower, operations, key, result);
         if key.session != SCHEDULER {
             return Some(result);
         }
-        self.end_run(turn, key.sequence.0, result.err());
+        self.end_run(&mut lower.turn, key.sequence.0, result.err());
         None
     }
 
     /// A volume's name decides which pattern applies to it, and a draft is complete when it gets its name.
     pub(super) fn rename_volume(
         &mut self,
-        turn: &mut Turn,
-        access: &Access,
+        lower: &mut Lower,
         operations: &Operations,
         from: &Name,
         to: Name,
-    ) -> Result<OperatorReply, Refusal> {
-        let volume = operations.check_rename(turn, access, from, &to)?;
-        self.end_draft(turn, volume)?;
+    ) -> Outcome {
+        let volume = operations.check_rename(lower, from, &to)?;
+        self.end_draft(&mut lower.turn, volume)?;
         // The next tick would no longer know which pattern applies.
         if is_transit(&to) {
-            self.follow_patterns(turn);
+            self.follow_patterns(&mut lower.turn);
         }
-        turn.record(Record::VolumeRename { volume, name: to });
-        self.leave_outdated_pattern(turn, volume);
+        lower.turn.record(Record::VolumeRename { volume, name: to });
+        self.leave_outdated_pattern(&mut lower.turn, volume);
         Ok(OperatorReply::Done)
     }
 
@@ -94,7 +92,7 @@ impl Policy {
         operations: &Operations,
         target: &Target,
         to: Name,
-    ) -> Result<OperatorReply, Refusal> {
+    ) -> Outcome {
         let (volume, epoch) = operations.rename_snapshot(turn, target, to)?;
         self.withhold_from_schedule(turn, volume, epoch);
         Ok(OperatorReply::Done)

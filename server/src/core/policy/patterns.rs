@@ -10,7 +10,7 @@ use csnap_proto::{Name, VolumeId};
 use wildmatch::WildMatch;
 
 use super::Policy;
-use crate::core::turn::Turn;
+use crate::core::{Outcome, Turn};
 use crate::state::{PolicyRecord, Record, Volume};
 
 const PATTERNS_MAX: usize = 64;
@@ -49,7 +49,7 @@ impl Policy {
         turn: &mut Turn,
         pattern: String,
         schedule: Option<(Rule, ScheduleOptions)>,
-    ) -> Result<(), Refusal> {
+    ) -> Outcome<()> {
         let patterns = turn.state().policies().patterns();
         if !patterns.contains_key(&pattern) {
             if schedule.is_none() {

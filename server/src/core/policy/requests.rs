@@ -10,93 +10,95 @@ use csnap_proto::message::volume::FromServer;
 use csnap_proto::{Epoch, Name, RequestId, VolumeId};
 
 use super::{Policy, retention};
-use crate::core::ConnId;
-use crate::core::access::Access;
-use crate::core::data::Data;
-use crate::core::operations::Operations;
-use crate::core::space::Space;
 use crate::core::turn::{RequestKey, Turn, no_volume, page_of};
+use crate::core::{ConnId, Lower, Operations, Outcome};
 use crate::state::{PolicyRecord, Record};
 
 impl Policy {
     pub(crate) fn on_policy(
         &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &Data,
-        space: &Space,
+        lower: &mut Lower,
         operations: &mut Operations,
         key: RequestKey,
         request: PolicyRequest,
-    ) -> Result<OperatorReply, Refusal> {
+    ) -> Outcome {
         match request {
-            PolicyRequest::Introduce { user } => access.set_user(key.session, user),
+            PolicyRequest::Introduce { user } => lower.access.set_user(key.session, user),
             PolicyRequest::ScheduleSet { volumes, rule } => {
-                self.set_schedule(turn, &volumes, rule, ScheduleOptions::default())?
+                self.set_schedule(&mut lower.turn, &volumes, rule, ScheduleOptions::default())?
             }
             PolicyRequest::ScheduleSetWith { scope, rule, options } => {
                 retention::check(&options)?;
                 match scope {
-                    Scope::Volumes(volumes) => self.set_schedule(turn, &volumes, rule, options)?,
-                    Scope::Pattern(pattern) => self.set_pattern(turn, pattern, Some((rule, options)))?,
+                    Scope::Volumes(volumes) => self.set_schedule(&mut lower.turn, &volumes, rule, options)?,
+                    Scope::Pattern(pattern) => {
+                        self.set_pattern(&mut lower.turn, pattern, Some((rule, options)))?
+                    }
                 }
             }
-            PolicyRequest::PatternRemove(pattern) => self.set_pattern(turn, pattern, None)?,
+            PolicyRequest::PatternRemove(pattern) => self.set_pattern(&mut lower.turn, pattern, None)?,
             PolicyRequest::SchedulePreview { scope, rule, after } => {
-                return Ok(OperatorReply::Policy(self.preview_schedule(turn, &scope, &rule, after)?));
+                return Ok(OperatorReply::Policy(self.preview_schedule(
+                    &lower.turn,
+                    &scope,
+                    &rule,
+                    after,
+                )?));
             }
             PolicyRequest::HoldAs { target, owner, is_held } => {
-                self.hold_as(turn, &target, owner, is_held)?
+                self.hold_as(&mut lower.turn, &target, owner, is_held)?
             }
             PolicyRequest::Trash { volume, recursive, bypass } => {
-                let trashed = Vec::from_iter(
-                    self.move_to_trash(turn, access, space, operations, &volume, recursive, bypass)?,
-                );
-                operations.log_request(turn, key, trashed.len());
+                let trashed =
+                    Vec::from_iter(self.move_to_trash(lower, operations, &volume, recursive, bypass)?);
+                operations.log_request(&mut lower.turn, key, trashed.len());
                 return Ok(OperatorReply::Policy(PolicyReply::Trash(trashed)));
             }
             PolicyRequest::TrashPreview { volume, recursive } => {
-                self.goes_to_trash(turn, access, space, operations, &volume, recursive, false)?;
+                self.goes_to_trash(lower, operations, &volume, recursive, false)?;
             }
             PolicyRequest::Label { of, changes, only_if } => {
-                let labels = self.label(turn, of, changes, only_if)?;
+                let labels = self.label(&mut lower.turn, of, changes, only_if)?;
                 return Ok(OperatorReply::Policy(PolicyReply::Labels(vec![(of, labels)])));
             }
             PolicyRequest::DeleteKeepingSnapshots(name) => {
-                return operations.delete_keeping_snapshots(turn, access, data, &name);
+                return operations.delete_keeping_snapshots(lower, &name);
             }
             PolicyRequest::BackupTurn { repository, runner, renews } => {
                 if !self.scheduler.take_turn(
                     repository,
                     runner,
                     renews,
-                    turn.now(),
-                    turn.config().client_lease,
+                    lower.turn.now(),
+                    lower.turn.config().client_lease,
                 ) {
                     return Err(Refusal::new(RefusalKind::Busy, "another node makes these backups"));
                 }
             }
             PolicyRequest::Undelete { volume, name } => {
-                return self.undelete(turn, access, data, operations, volume, name);
+                return self.undelete(lower, operations, volume, name);
             }
-            PolicyRequest::Purge(volume) => drop(self.begin_purge(turn, volume)?),
+            PolicyRequest::Purge(volume) => drop(self.begin_purge(&mut lower.turn, volume)?),
             PolicyRequest::TrashPeriod(period_ms) => {
                 if let Some(period_ms) = period_ms {
-                    turn.record(Record::Policy(PolicyRecord::TrashPeriod(period_ms)));
+                    lower.turn.record(Record::Policy(PolicyRecord::TrashPeriod(period_ms)));
                 }
-                return Ok(OperatorReply::Policy(PolicyReply::TrashPeriod(self.trash_period_ms(turn))));
+                return Ok(OperatorReply::Policy(PolicyReply::TrashPeriod(
+                    self.trash_period_ms(&lower.turn),
+                )));
             }
-            PolicyRequest::ScheduleRemove { volume } => self.remove_schedule(turn, &volume)?,
-            PolicyRequest::Hold { target, is_held } => self.hold(turn, &target, is_held)?,
+            PolicyRequest::ScheduleRemove { volume } => self.remove_schedule(&mut lower.turn, &volume)?,
+            PolicyRequest::Hold { target, is_held } => self.hold(&mut lower.turn, &target, is_held)?,
             PolicyRequest::Verified { volume, epoch, is_damaged } => {
-                if turn.state().snapshot(volume, epoch).is_some() && !turn.state().is_doomed(volume, epoch) {
-                    self.mark(turn, volume, epoch, |marks| Marks { is_damaged, ..marks });
+                if lower.turn.state().snapshot(volume, epoch).is_some()
+                    && !lower.turn.state().is_doomed(volume, epoch)
+                {
+                    self.mark(&mut lower.turn, volume, epoch, |marks| Marks { is_damaged, ..marks });
                 }
             }
             PolicyRequest::Limit { volume, iops, bytes_per_second } => {
                 return Ok(OperatorReply::Policy(PolicyReply::Limit(self.set_limit(
-                    turn,
-                    access,
+                    lower,
                     &volume,
                     iops,
                     bytes_per_second,
@@ -104,7 +106,7 @@ impl Policy {
             }
             list => {
                 return Ok(OperatorReply::Policy(
-                    self.list_policies(turn, space, &list).expect("every other request is a list"),
+                    self.list_policies(lower, &list).expect("every other request is a list"),
                 ));
             }
         }
@@ -112,12 +114,8 @@ impl Policy {
     }
 
     /// The page that a request for a list asks for; `None` for any other request.
-    pub(crate) fn list_policies(
-        &self,
-        turn: &Turn,
-        space: &Space,
-        request: &PolicyRequest,
-    ) -> Option<PolicyReply> {
+    pub(crate) fn list_policies(&self, lower: &Lower, request: &PolicyRequest) -> Option<PolicyReply> {
+        let Lower { turn, space, .. } = lower;
         let policies = turn.state().policies();
         Some(match *request {
             PolicyRequest::ScheduleList { after } => {
@@ -142,9 +140,7 @@ impl Policy {
             PolicyRequest::LabelList { of_snapshots, after } => {
                 PolicyReply::Labels(page_of(self.labels_after(turn, after, of_snapshots)))
             }
-            PolicyRequest::TrashList { after } => {
-                PolicyReply::Trash(page_of(self.trash_after(turn, space, after)))
-            }
+            PolicyRequest::TrashList { after } => PolicyReply::Trash(page_of(self.trash_after(lower, after))),
             PolicyRequest::MarkedList { after } => {
                 let rest = policies
                     .marked()
@@ -170,13 +166,13 @@ impl Policy {
     }
 
     /// A volume that may get a schedule or a limit.
-    pub(super) fn settable_volume(&self, turn: &Turn, name: &Name) -> Result<VolumeId, Refusal> {
+    pub(super) fn settable_volume(&self, turn: &Turn, name: &Name) -> Outcome<VolumeId> {
         let volume = turn.state().volume_by_name(name).filter(|volume| volume.importer.is_none());
         let id = volume.ok_or_else(|| no_volume(name))?.id;
         turn.check_not_deleted(id).map(|()| id)
     }
 
-    fn remove_schedule(&self, turn: &mut Turn, name: &Name) -> Result<(), Refusal> {
+    fn remove_schedule(&self, turn: &mut Turn, name: &Name) -> Outcome<()> {
         let volume = turn.volume_id(name)?;
         if turn.state().policies().scheduled(volume).is_none() {
             return Err(Refusal::new(
@@ -210,12 +206,12 @@ impl Policy {
 
     fn set_limit(
         &self,
-        turn: &mut Turn,
-        access: &Access,
+        lower: &mut Lower,
         name: &Name,
         iops: Option<u64>,
         bytes_per_second: Option<u64>,
-    ) -> Result<Limit, Refusal> {
+    ) -> Outcome<Limit> {
+        let Lower { turn, access, .. } = lower;
         let volume = self.settable_volume(turn, name)?;
         let before = turn.state().policies().limit(volume);
         let limit = Limit {

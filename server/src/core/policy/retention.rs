@@ -12,6 +12,7 @@ use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
 use time::{Date, Month, OffsetDateTime};
 
+use crate::core::Outcome;
 use crate::state::{Clock, Schedule, Stamp};
 
 const DAY_MS: u64 = 86_400_000;
@@ -90,7 +91,7 @@ fn local_start_after(period: Period, wall: WallMillis, at: &TimeOfDay) -> Option
 }
 
 /// Refuses a time zone whose rule cannot be read.
-pub(super) fn check(options: &ScheduleOptions) -> Result<(), Refusal> {
+pub(super) fn check(options: &ScheduleOptions) -> Outcome<()> {
     match options.at.as_ref().filter(|at| TimeZone::posix(&at.zone_rule).is_err()) {
         Some(at) => Err(Refusal::new(
             RefusalKind::Invalid,

@@ -15,11 +15,9 @@ use csnap_proto::{Epoch, Name, RequestToken, Sequence, SessionId, Target, Volume
 use super::patterns::is_transit;
 use super::scheduler::{CLOCK_EVERY_MS, Run};
 use super::{Policy, retention};
-use crate::core::access::Access;
-use crate::core::canary::Canary;
-use crate::core::data::Data;
 use crate::core::operations::{Operations, Then};
 use crate::core::turn::{RequestKey, Turn, Work, page_of};
+use crate::core::{Access, Canary, Lower, Outcome};
 use crate::state::{Clock, PolicyRecord, Record, Schedule, Stamp};
 
 /// The session in whose name schedules create snapshots. The sequence is the schedule's number.
@@ -61,7 +59,7 @@ impl Policy {
         names: &[Name],
         rule: Rule,
         options: ScheduleOptions,
-    ) -> Result<(), Refusal> {
+    ) -> Outcome<()> {
         let volumes = names.iter().map(|name| self.settable_volume(turn, name)).collect::<Result<_, _>>()?;
         self.record_schedule(turn, volumes, rule, options, None);
         Ok(())
@@ -115,7 +113,7 @@ impl Policy {
         scope: &Scope,
         rule: &Rule,
         after: Option<(VolumeId, Epoch)>,
-    ) -> Result<PolicyReply, Refusal> {
+    ) -> Outcome<PolicyReply> {
         let volumes: BTreeSet<VolumeId> = match scope {
             Scope::Volumes(names) => {
                 names.iter().map(|name| self.settable_volume(turn, name)).collect::<Result<_, _>>()?
@@ -197,54 +195,54 @@ impl Policy {
 
     pub(crate) fn begin_run(
         &mut self,
-        turn: &mut Turn,
-        access: &mut Access,
-        data: &mut Data,
+        lower: &mut Lower,
         operations: &mut Operations,
         number: u64,
         volumes: Vec<VolumeId>,
     ) {
         assert!(!volumes.is_empty(), "a run has volumes");
-        if turn.breaks(Canary::FenceForSchedule) {
-            volumes.iter().for_each(|volume| access.fence_lost_holders(turn, *volume, None));
+        if lower.turn.breaks(Canary::FenceForSchedule) {
+            volumes.iter().for_each(|volume| lower.access.fence_lost_holders(&mut lower.turn, *volume, None));
         }
-        let named = || volumes.iter().filter_map(|volume| turn.state().volume(*volume));
+        let named = || volumes.iter().filter_map(|volume| lower.turn.state().volume(*volume));
         // The create would pause the other guests while it waits for this writer. After a takeover, writers are back in a moment.
         let lost = named().find_map(|volume| {
-            let writer = turn
+            let writer = lower
+                .turn
                 .state()
                 .writers_of(volume.id)
-                .find(|writer| access.connection_of(writer.id).is_none())?;
+                .find(|writer| lower.access.connection_of(writer.id).is_none())?;
             Some(format!(
                 "{} is attached by a lost client on node {} (pid {})",
                 volume.name, writer.node, writer.pid
             ))
         });
         if let Some(why) = lost {
-            return self.scheduler.on_missed(number, why, turn.now().after(Duration::from_secs(1)));
+            return self.scheduler.on_missed(number, why, lower.turn.now().after(Duration::from_secs(1)));
         }
-        let is_free =
-            |name: &Name| volumes.iter().all(|volume| turn.state().snapshot_by_name(*volume, name).is_none());
+        let is_free = |name: &Name| {
+            volumes.iter().all(|volume| lower.turn.state().snapshot_by_name(*volume, name).is_none())
+        };
         // The sender's schedule takes its snapshots at the same times.
-        let receives = volumes.iter().any(|volume| self.has_received(turn, *volume));
+        let receives = volumes.iter().any(|volume| self.has_received(&lower.turn, *volume));
         let ending =
-            if receives { format!("-{:.4}", turn.state().pool().to_string()) } else { String::new() };
+            if receives { format!("-{:.4}", lower.turn.state().pool().to_string()) } else { String::new() };
         let name = (1..)
-            .flat_map(|attempt| Name::new(format!("{}{ending}", retention::name(turn.wall(), attempt))))
+            .flat_map(|attempt| Name::new(format!("{}{ending}", retention::name(lower.turn.wall(), attempt))))
             .find(is_free)
             .expect("there are more names than snapshots");
         let targets: Vec<Target> = named()
             .map(|volume| Target { volume: volume.name.clone(), snapshot: Some(name.clone()) })
             .collect();
-        let numbers = [turn.term().0, number, turn.now().0].map(u64::to_le_bytes).concat();
-        let unique = blake3::Hasher::new().update(&turn.state().pool().0).update(&numbers).finalize();
+        let numbers = [lower.turn.term().0, number, lower.turn.now().0].map(u64::to_le_bytes).concat();
+        let unique = blake3::Hasher::new().update(&lower.turn.state().pool().0).update(&numbers).finalize();
         let token = RequestToken(std::array::from_fn(|at| unique.as_bytes()[at]));
-        self.scheduler.begin(number, Run { began: self.clock(turn), name, volumes });
+        self.scheduler.begin(number, Run { began: self.clock(&lower.turn), name, volumes });
         let key = RequestKey { session: SCHEDULER, sequence: Sequence(number) };
-        if turn.state().policies().options(number).freeze {
-            self.create_frozen(turn, access, data, operations, key, targets, token);
+        if lower.turn.state().policies().options(number).freeze {
+            self.create_frozen(lower, operations, key, targets, token);
         } else {
-            operations.create_snapshots(turn, access, data, key, &targets, token, Then::Nothing);
+            operations.create_snapshots(lower, key, &targets, token, Then::Nothing);
         }
     }
 
@@ -286,26 +284,25 @@ impl Policy {
     }
 
     /// In the background: deletes at most one expired snapshot.
-    pub(crate) fn prune_slice(
-        &mut self,
-        turn: &mut Turn,
-        access: &Access,
-        data: &mut Data,
-        operations: &Operations,
-    ) {
-        let served_ms =
-            if turn.breaks(Canary::PruneByCountAlone) { u64::MAX } else { self.clock(turn).served_ms };
+    pub(crate) fn prune_slice(&mut self, lower: &mut Lower, operations: &Operations) {
+        let served_ms = if lower.turn.breaks(Canary::PruneByCountAlone) {
+            u64::MAX
+        } else {
+            self.clock(&lower.turn).served_ms
+        };
         let mut seen = 0;
-        while let Some(from) = self.scheduler.pruning_from(turn.now()).filter(|_| seen < STAMPS_PER_SLICE) {
-            let Some(volume) = turn.state().policies().next_scheduled(from) else {
+        while let Some(from) =
+            self.scheduler.pruning_from(lower.turn.now()).filter(|_| seen < STAMPS_PER_SLICE)
+        {
+            let Some(volume) = lower.turn.state().policies().next_scheduled(from) else {
                 return self.scheduler.on_searched(None);
             };
-            let (rule, stamps) = turn.state().policies().scheduled(volume).expect("just found");
+            let (rule, stamps) = lower.turn.state().policies().scheduled(volume).expect("just found");
             if let Some(epoch) = retention::expired(rule, stamps, served_ms)
-                .filter(|epoch| self.may_prune(turn, access, volume, *epoch))
+                .filter(|epoch| self.may_prune(&lower.turn, &lower.access, volume, *epoch))
                 .last()
             {
-                return prune(turn, access, data, operations, volume, epoch);
+                return prune(lower, operations, volume, epoch);
             }
             seen += stamps.len() + 1;
             self.scheduler.on_searched(Some(volume));
@@ -331,23 +328,17 @@ fn is_in_transit(turn: &Turn, volume: VolumeId) -> bool {
     turn.state().volume(volume).is_some_and(|volume| is_transit(&volume.name))
 }
 
-fn prune(
-    turn: &mut Turn,
-    access: &Access,
-    data: &mut Data,
-    operations: &Operations,
-    volume: VolumeId,
-    epoch: Epoch,
-) {
-    if turn.has_pages_for(Work::Prune, || turn.state().rehearse(&[Record::SnapshotDelete { volume, epoch }]))
-    {
-        let stamps = turn.state().policies().scheduled(volume).map(|(_, stamps)| stamps);
+fn prune(lower: &mut Lower, operations: &Operations, volume: VolumeId, epoch: Epoch) {
+    if lower.turn.has_pages_for(Work::Prune, || {
+        lower.turn.state().rehearse(&[Record::SnapshotDelete { volume, epoch }])
+    }) {
+        let stamps = lower.turn.state().policies().scheduled(volume).map(|(_, stamps)| stamps);
         assert!(
             stamps.is_some_and(|stamps| stamps.contains_key(&epoch)),
             "only a stamped snapshot is pruned"
         );
-        let target = turn.target(volume, epoch).expect("a stamped snapshot exists");
-        operations.remove_snapshot(turn, access, data, volume, epoch);
-        turn.log(Actor::Schedule, "snapshot delete", target.to_string());
+        let target = lower.turn.target(volume, epoch).expect("a stamped snapshot exists");
+        operations.remove_snapshot(lower, volume, epoch);
+        lower.turn.log(Actor::Schedule, "snapshot delete", target.to_string());
     }
 }

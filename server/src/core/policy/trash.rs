@@ -10,12 +10,8 @@ use csnap_proto::message::policy::{Actor, TrashInfo};
 use csnap_proto::{Name, VolumeId, WallMillis};
 
 use super::Policy;
-use crate::core::access::Access;
-use crate::core::canary::Canary;
-use crate::core::data::Data;
-use crate::core::operations::Operations;
-use crate::core::space::Space;
 use crate::core::turn::{Turn, Work};
+use crate::core::{Canary, Lower, Operations, Outcome};
 use crate::state::{Origin, PolicyRecord, Record, Trashed};
 
 const DEFAULT_PERIOD_MS: u64 = 86_400_000;
@@ -28,16 +24,15 @@ impl Policy {
     /// Whether a delete moves a volume to the trash. Refused if the trash is on and cannot keep the volume, unless it is bypassed.
     pub(super) fn goes_to_trash(
         &self,
-        turn: &Turn,
-        access: &Access,
-        space: &Space,
+        lower: &Lower,
         operations: &Operations,
         name: &Name,
         recursive: bool,
         bypass: bool,
-    ) -> Result<bool, Refusal> {
+    ) -> Outcome<bool> {
+        let Lower { turn, space, .. } = lower;
         let id = turn.volume_id(name)?;
-        operations.check_deletable(turn, access, id, recursive)?;
+        operations.check_deletable(lower, id, recursive)?;
         let volume = turn.state().volume(id).expect("just looked up");
         if bypass || self.trash_period_ms(turn) == 0 || volume.importer.is_some() {
             return Ok(false);
@@ -64,63 +59,61 @@ impl Policy {
     /// `None` if the volume can be deleted, but does not go to the trash.
     pub(super) fn move_to_trash(
         &self,
-        turn: &mut Turn,
-        access: &Access,
-        space: &Space,
+        lower: &mut Lower,
         operations: &Operations,
         name: &Name,
         recursive: bool,
         bypass: bool,
-    ) -> Result<Option<TrashInfo>, Refusal> {
-        let (is_kept, id) = (
-            self.goes_to_trash(turn, access, space, operations, name, recursive, bypass)?,
-            turn.volume_id(name)?,
-        );
+    ) -> Outcome<Option<TrashInfo>> {
+        let (is_kept, id) =
+            (self.goes_to_trash(lower, operations, name, recursive, bypass)?, lower.turn.volume_id(name)?);
         // A half-written volume must not become free while its snapshots are deleted one by one, so the server purges it.
-        if !is_kept && turn.state().volume(id).is_some_and(|of| of.restoring.is_none()) {
+        if !is_kept && lower.turn.state().volume(id).is_some_and(|of| of.restoring.is_none()) {
             return Ok(None);
         }
-        assert!(turn.state().writer_of(id).is_none(), "a volume in the trash has no writer");
+        assert!(lower.turn.state().writer_of(id).is_none(), "a volume in the trash has no writer");
         assert!(
-            turn.kept_snapshots(id).all(|epoch| !turn.is_held(id, epoch)),
+            lower.turn.kept_snapshots(id).all(|epoch| !lower.turn.is_held(id, epoch)),
             "a volume in the trash has no hold"
         );
-        let period_ms = is_kept.then(|| self.trash_period_ms(turn));
-        let trashed = Trashed { name: name.clone(), deleted: self.clock(turn), period_ms };
-        self.record_clock(turn);
-        turn.record(Record::VolumeRename { volume: id, name: operations.name_of_deleted(turn, name, id) });
-        turn.record(Record::Policy(PolicyRecord::Trashed(id, Some(trashed.clone()))));
-        Ok(self.trash_info(turn, space, id, &trashed))
+        let period_ms = is_kept.then(|| self.trash_period_ms(&lower.turn));
+        let trashed = Trashed { name: name.clone(), deleted: self.clock(&lower.turn), period_ms };
+        self.record_clock(&mut lower.turn);
+        lower.turn.record(Record::VolumeRename {
+            volume: id,
+            name: operations.name_of_deleted(&lower.turn, name, id),
+        });
+        lower.turn.record(Record::Policy(PolicyRecord::Trashed(id, Some(trashed.clone()))));
+        Ok(self.trash_info(lower, id, &trashed))
     }
 
     pub(super) fn undelete(
         &self,
-        turn: &mut Turn,
-        access: &Access,
-        data: &Data,
+        lower: &mut Lower,
         operations: &Operations,
         volume: VolumeId,
         name: Name,
-    ) -> Result<OperatorReply, Refusal> {
-        let is_whole =
-            |trashed: &Trashed| trashed.period_ms.is_some() || turn.breaks(Canary::UndeleteWhilePurging);
-        if !turn.state().policies().trash().get(&volume).is_some_and(is_whole) {
+    ) -> Outcome {
+        let is_whole = |trashed: &Trashed| {
+            trashed.period_ms.is_some() || lower.turn.breaks(Canary::UndeleteWhilePurging)
+        };
+        if !lower.turn.state().policies().trash().get(&volume).is_some_and(is_whole) {
             return Err(Refusal::new(RefusalKind::NotFound, "the volume is no longer in the trash"));
         }
-        if operations.is_name_taken(turn, &name) {
+        if operations.is_name_taken(&lower.turn, &name) {
             return Err(Refusal::new(
                 RefusalKind::Exists,
                 format!("volume {name} exists; choose another name with --as"),
             ));
         }
-        turn.record(Record::Policy(PolicyRecord::Trashed(volume, None)));
-        turn.record(Record::VolumeRename { volume, name });
-        self.leave_outdated_pattern(turn, volume);
-        Ok(OperatorReply::Volume(operations.volume_info(turn, access, data, volume)))
+        lower.turn.record(Record::Policy(PolicyRecord::Trashed(volume, None)));
+        lower.turn.record(Record::VolumeRename { volume, name });
+        self.leave_outdated_pattern(&mut lower.turn, volume);
+        Ok(OperatorReply::Volume(operations.volume_info(lower, volume)))
     }
 
     /// Returns the name that the volume had.
-    pub(super) fn begin_purge(&self, turn: &mut Turn, volume: VolumeId) -> Result<Name, Refusal> {
+    pub(super) fn begin_purge(&self, turn: &mut Turn, volume: VolumeId) -> Outcome<Name> {
         let trashed = turn.state().policies().trash().get(&volume).cloned();
         let trashed = trashed
             .ok_or_else(|| Refusal::new(RefusalKind::NotFound, "the volume is no longer in the trash"))?;
@@ -150,28 +143,23 @@ impl Policy {
     }
 
     /// In the background: deletes at most one snapshot or volume.
-    pub(crate) fn purge_slice(
-        &self,
-        turn: &mut Turn,
-        access: &Access,
-        data: &mut Data,
-        space: &Space,
-        operations: &Operations,
-    ) {
-        let next = space.next_to_purge(turn, access);
-        next.into_iter().for_each(|(volume, _)| operations.unblock_for_delete(turn, volume));
+    pub(crate) fn purge_slice(&self, lower: &mut Lower, operations: &Operations) {
+        let next = lower.space.next_to_purge(&lower.turn, &lower.access);
+        next.into_iter().for_each(|(volume, _)| operations.unblock_for_delete(&mut lower.turn, volume));
         match next {
             Some((volume, Some(epoch))) => {
-                let target = turn.target(volume, epoch).expect("just found");
-                if turn.has_pages_for(Work::Purge, || {
-                    operations.rehearse_deletes(turn, std::slice::from_ref(&target))
+                let target = lower.turn.target(volume, epoch).expect("just found");
+                if lower.turn.has_pages_for(Work::Purge, || {
+                    operations.rehearse_deletes(&lower.turn, std::slice::from_ref(&target))
                 }) {
-                    operations.remove_or_defer_snapshot(turn, access, data, volume, epoch);
+                    operations.remove_or_defer_snapshot(lower, volume, epoch);
                 }
             }
-            Some((volume, None)) if turn.has_pages_for(Work::Purge, || turn.state().store_bytes(volume)) => {
-                let name = turn.state().policies().trash()[&volume].name.clone();
-                operations.remove_or_defer_volume(turn, access, data, &name, volume);
+            Some((volume, None))
+                if lower.turn.has_pages_for(Work::Purge, || lower.turn.state().store_bytes(volume)) =>
+            {
+                let name = lower.turn.state().policies().trash()[&volume].name.clone();
+                operations.remove_or_defer_volume(lower, &name, volume);
             }
             _ => {}
         }
@@ -179,16 +167,16 @@ impl Policy {
 
     pub(super) fn trash_after(
         &self,
-        turn: &Turn,
-        space: &Space,
+        lower: &Lower,
         after: Option<VolumeId>,
     ) -> impl Iterator<Item = TrashInfo> {
-        let rest = turn
+        let rest = lower
+            .turn
             .state()
             .policies()
             .trash()
             .range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
-        rest.filter_map(|(volume, trashed)| self.trash_info(turn, space, *volume, trashed))
+        rest.filter_map(|(volume, trashed)| self.trash_info(lower, *volume, trashed))
     }
 
     /// `None` for a volume that is being purged.
@@ -202,13 +190,8 @@ impl Policy {
         )
     }
 
-    fn trash_info(
-        &self,
-        turn: &Turn,
-        space: &Space,
-        volume: VolumeId,
-        trashed: &Trashed,
-    ) -> Option<TrashInfo> {
+    fn trash_info(&self, lower: &Lower, volume: VolumeId, trashed: &Trashed) -> Option<TrashInfo> {
+        let Lower { turn, space, .. } = lower;
         let of = turn.state().volume(volume)?;
         let expires = WallMillis(turn.wall().0.saturating_add(self.left_ms(turn, trashed)?));
         Some(TrashInfo {

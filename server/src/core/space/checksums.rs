@@ -6,9 +6,8 @@ use std::time::Duration;
 use csnap_proto::{Epoch, Layer, Time};
 
 use super::Space;
-use crate::core::Output;
-use crate::core::canary::Canary;
 use crate::core::turn::{Turn, Work};
+use crate::core::{Canary, Output};
 use crate::extents::Extents;
 use crate::state::Record;
 

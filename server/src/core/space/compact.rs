@@ -10,11 +10,9 @@
 use csnap_proto::{StoreExtent, Time};
 
 use super::Space;
-use crate::core::Output;
-use crate::core::canary::Canary;
-use crate::core::data::Data;
 use crate::core::ticks::TICK;
 use crate::core::turn::{Turn, Work};
+use crate::core::{Canary, Data, Output};
 use crate::state::{BLOCKS_PER_SLICE, MapCursor, Move, Record, Remnants};
 
 /// Nothing more is moved while readers have yet to confirm this many freed bytes, because such data takes its space twice.

@@ -11,9 +11,8 @@ use csnap_storage::FREE_BYTES_UNKNOWN;
 
 use super::Space;
 use super::rounds::Rounds;
-use crate::core::access::Access;
 use crate::core::turn::{Purpose, Turn, Work};
-use crate::core::{OnFull, Output, Task, TaskDone};
+use crate::core::{Access, OnFull, Output, Task, TaskDone};
 use crate::state::{Record, Snapshot, Volume};
 
 /// A snapshot of this priority is never dropped.

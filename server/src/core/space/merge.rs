@@ -16,11 +16,9 @@ use csnap_proto::{Epoch, Layer, Time, VolumeId};
 use super::Space;
 use super::merge_queue::Queue;
 use super::merge_recall::Recalls;
-use crate::core::access::Access;
-use crate::core::canary::Canary;
 use crate::core::ticks::TICK;
 use crate::core::turn::{Turn, Work};
-use crate::core::{BatchId, ByVolume};
+use crate::core::{Access, BatchId, ByVolume, Canary};
 use crate::merge::{MergeFailure, MergeJob};
 use crate::state::{MergePlan, Record, Session, Volume, Walk};
 
@@ -106,7 +104,6 @@ impl Space {
     }
 
     /// Whether no layer is being merged or waits for that.
-
     pub(crate) fn is_all_merged(&self) -> bool {
         let Merging { queue, recalls, round, .. } = &self.merging;
         !self.merging.is_enabled || (queue.is_empty() && recalls.is_empty() && round.is_none())
@@ -114,7 +111,6 @@ impl Space {
 
     /// The group of a volume whose chunks are moving. The catalogue has no indexes of its layers, so only the first round makes the
     /// catalogue stale.
-
     pub(crate) fn group_in_flux(&self, volume: VolumeId) -> Option<Range<Epoch>> {
         self.merging.in_flux.get(&volume).cloned()
     }

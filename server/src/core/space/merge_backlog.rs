@@ -6,8 +6,7 @@ use csnap_proto::{Epoch, Layer, VolumeId};
 
 use super::Space;
 use super::merge_queue::Entry;
-use crate::core::access::Access;
-use crate::core::turn::Turn;
+use crate::core::{Access, Turn};
 
 /// Look-ups for one page of the list: a few milliseconds.
 const LAYERS_PER_PAGE: usize = 2048;

@@ -8,10 +8,7 @@ use csnap_proto::message::volume::FromServer;
 use csnap_proto::{RequestId, SessionId, Time, VolumeId};
 
 use super::Space;
-use crate::core::access::Access;
-use crate::core::canary::Canary;
-use crate::core::turn::Turn;
-use crate::core::{ByVolume, ConnId};
+use crate::core::{Access, ByVolume, Canary, ConnId, Turn};
 use crate::state::{Record, Volume};
 
 pub(super) type Recalls = ByVolume<Recall>;

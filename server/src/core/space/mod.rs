@@ -36,10 +36,8 @@ pub(crate) use self::progress::Reclaim;
 pub(crate) use self::punch::GENTLE_PUNCH_BYTES;
 pub use self::throttle::Piece;
 use self::usage::Usage;
-use super::Output;
-use super::access::Access;
-use super::data::Data;
 use super::turn::{Turn, Work};
+use super::{Access, Data, Output};
 
 #[derive(Debug, Default)]
 pub(super) struct Space {

@@ -11,10 +11,7 @@ use csnap_proto::limits::CHUNK_BYTES_MIN;
 use super::Space;
 use super::progress::Punching;
 use super::throttle::Piece;
-use crate::core::Output;
-use crate::core::canary::Canary;
-use crate::core::data::Data;
-use crate::core::turn::Turn;
+use crate::core::{Canary, Data, Output, Turn};
 use crate::state::{Attached, Record};
 
 /// The most extents in one slice: about 10 ms of a plain disk.

@@ -7,12 +7,9 @@ use csnap_proto::{Epoch, FreeBatchId, SessionId, VolumeId};
 
 use super::Space;
 use super::punch::{GENTLE_PUNCH_BYTES, PUNCH_SLICE_EXTENTS};
-use crate::core::Output;
-use crate::core::access::Access;
-use crate::core::canary::Canary;
-use crate::core::data::Data;
 use crate::core::ticks::TICK;
 use crate::core::turn::{Turn, Work};
+use crate::core::{Access, Canary, Data, Output};
 use crate::state::{Burial, Origin, Record, cost_of};
 
 /// The most records in one slice. They take a small snapshot from its first version to its sealed batch, so that many deletes

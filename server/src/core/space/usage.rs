@@ -5,12 +5,12 @@
 
 use std::collections::BTreeSet;
 
-use csnap_proto::message::operate::{OperatorReply, Refusal};
+use csnap_proto::message::operate::OperatorReply;
 use csnap_proto::{Epoch, Name, VolumeId};
 
 use super::Space;
-use crate::core::ByVolume;
 use crate::core::turn::{Turn, Work};
+use crate::core::{ByVolume, Outcome};
 use crate::state::{LayerCount, Volume};
 
 /// What the last measurement found.
@@ -70,7 +70,7 @@ impl Space {
     }
 
     /// See [`OperatorRequest::SpaceUnreclaimable`](csnap_proto::message::operate::OperatorRequest::SpaceUnreclaimable).
-    pub(crate) fn unreclaimable_of(&self, turn: &Turn, name: &Name) -> Result<OperatorReply, Refusal> {
+    pub(crate) fn unreclaimable_of(&self, turn: &Turn, name: &Name) -> Outcome {
         let volume = turn.volume_id(name)?;
         if turn.capabilities().punch {
             return Ok(OperatorReply::Bytes(0));

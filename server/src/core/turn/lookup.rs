@@ -9,20 +9,21 @@ use csnap_proto::{ChunkRange, Epoch, InstanceId, Name, Target, VolumeId};
 
 use super::Turn;
 use super::refusals::{check_not_reserved, no_volume};
+use crate::core::Outcome;
 use crate::state::{Origin, Session, Volume};
 
 impl Turn {
-    pub(crate) fn volume_id(&self, name: &Name) -> Result<VolumeId, Refusal> {
+    pub(crate) fn volume_id(&self, name: &Name) -> Outcome<VolumeId> {
         self.state.volume_by_name(name).map(|v| v.id).ok_or_else(|| no_volume(name))
     }
 
-    pub(crate) fn snapshot_id(&self, target: &Target) -> Result<(VolumeId, Epoch), Refusal> {
+    pub(crate) fn snapshot_id(&self, target: &Target) -> Outcome<(VolumeId, Epoch)> {
         let id = self.any_snapshot_id(target)?;
         target.snapshot.iter().try_for_each(check_not_reserved).map(|()| id)
     }
 
     /// Also finds the hidden snapshot of a parked stream, which can be shown and deleted by its name.
-    pub(crate) fn any_snapshot_id(&self, target: &Target) -> Result<(VolumeId, Epoch), Refusal> {
+    pub(crate) fn any_snapshot_id(&self, target: &Target) -> Outcome<(VolumeId, Epoch)> {
         let volume = self.volume_id(&target.volume)?;
         let Some(name) = &target.snapshot else {
             return Err(Refusal::new(RefusalKind::Invalid, "a snapshot is named VOLUME@SNAPSHOT"));

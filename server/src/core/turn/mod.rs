@@ -18,7 +18,7 @@ mod tasks;
 
 use std::ops::Range;
 
-use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
+use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::policy::{Actor, Event, OBJECT_BYTES_MAX};
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{
@@ -35,8 +35,7 @@ pub(crate) use self::refusals::{check_not_reserved, no_volume, unfinished};
 pub(crate) use self::tasks::Purpose;
 pub use self::tasks::TASKS_AT_ONCE;
 use self::tasks::Tasks;
-use super::canary::Canary;
-use super::{BatchId, CloseReason, Config, ConnId, Exit, Output};
+use super::{BatchId, Canary, CloseReason, Config, ConnId, Exit, Outcome, Output};
 use crate::state::{Attached, NeedSpace, PolicyRecord, Record, State};
 
 /// Identifies an operator's request, also when it is sent again to another server.
@@ -50,7 +49,7 @@ pub(super) struct RequestKey {
 #[derive(Debug)]
 pub(super) enum News {
     /// A request has its result.
-    Answer(RequestKey, Result<OperatorReply, Refusal>),
+    Answer(RequestKey, Outcome),
     /// A connection is to be forgotten now, and closed after the messages that were sent on it.
     Disconnect(ConnId, Option<CloseReason>),
     /// A session has ended, and none of its I/O is in flight.
@@ -226,7 +225,7 @@ impl Turn {
         self.news.push(news);
     }
 
-    pub(super) fn answer(&mut self, key: RequestKey, result: Result<OperatorReply, Refusal>) {
+    pub(super) fn answer(&mut self, key: RequestKey, result: Outcome) {
         self.announce(News::Answer(key, result));
     }
 

@@ -5,6 +5,7 @@ use csnap_proto::message::staging::PARKED;
 use csnap_proto::{Epoch, InstanceId, Name, Target, VolumeId};
 
 use super::Turn;
+use crate::core::Outcome;
 use crate::state::{Restoring, Trashed, Volume};
 
 /// How many clones a refusal names.
@@ -12,7 +13,7 @@ const CLONES_SHOWN: usize = 3;
 
 impl Turn {
     /// Refuses a volume that is marked for deletion, or is in the trash.
-    pub(crate) fn check_not_deleted(&self, volume: VolumeId) -> Result<(), Refusal> {
+    pub(crate) fn check_not_deleted(&self, volume: VolumeId) -> Outcome<()> {
         match self.state.volume(volume).filter(|volume| volume.is_doomed()) {
             Some(volume) => Err(Refusal::new(RefusalKind::Busy, self.why_not_removed(volume))),
             None => self.check_not_trashed(volume),
@@ -71,7 +72,7 @@ impl Turn {
         )
     }
 
-    pub(crate) fn check_not_trashed(&self, volume: VolumeId) -> Result<(), Refusal> {
+    pub(crate) fn check_not_trashed(&self, volume: VolumeId) -> Outcome<()> {
         match self.state.policies().trash().get(&volume) {
             Some(Trashed { name, .. }) => {
                 Err(Refusal::new(RefusalKind::Busy, format!("{name} was deleted; see csnap trash list")))
@@ -81,7 +82,7 @@ impl Turn {
     }
 
     /// Refuses to delete a held volume or snapshot.
-    pub(crate) fn check_not_held(&self, volume: VolumeId, epoch: Option<Epoch>) -> Result<(), Refusal> {
+    pub(crate) fn check_not_held(&self, volume: VolumeId, epoch: Option<Epoch>) -> Outcome<()> {
         let owner = self.state.policies().holds().get(&(volume, epoch)).and_then(|owners| owners.first());
         if owner.is_none() && !epoch.is_some_and(|epoch| self.is_held(volume, epoch)) {
             return Ok(());
@@ -95,7 +96,7 @@ impl Turn {
         ))
     }
 
-    pub(crate) fn check_draft(&self, volume: VolumeId, writer: InstanceId) -> Result<(), Refusal> {
+    pub(crate) fn check_draft(&self, volume: VolumeId, writer: InstanceId) -> Outcome<()> {
         if self.writer_of_draft(volume).is_none() || self.is_draft_of(volume, writer) {
             Ok(())
         } else {
@@ -131,7 +132,7 @@ pub(crate) fn unfinished() -> Refusal {
     )
 }
 
-pub(crate) fn check_not_reserved(snapshot: &Name) -> Result<(), Refusal> {
+pub(crate) fn check_not_reserved(snapshot: &Name) -> Outcome<()> {
     if !snapshot.as_str().starts_with(PARKED) {
         return Ok(());
     }

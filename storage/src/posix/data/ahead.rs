@@ -10,8 +10,8 @@
 use std::fs::File;
 use std::num::NonZeroU64;
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::fs::{Advice, SeekFrom, seek};
 
 /// Asked for at once: more would be cut to what the device takes in one request.
@@ -81,7 +81,7 @@ pub(super) struct ReadAhead {
 impl ReadAhead {
     /// A read missed the cache. Returns the range to [`fetch`], the read itself included.
     pub(super) fn on_miss(&self, offset: u64, len: u64) -> Option<Range<u64>> {
-        let wanted = self.streams.lock().unwrap_or_else(PoisonError::into_inner).on_miss(offset, len);
+        let wanted = self.streams.lock().on_miss(offset, len);
         wanted.map(|(offset, len)| offset..offset + len)
     }
 }

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use memmap2::MmapOptions;
+use parking_lot::Mutex;
 
 /// What is dirty of one piece, about: 30 ms of a disk that streams, and long enough that the pauses between pieces cost a fifth.
 const PIECE_BYTES: u64 = 16 << 20;
@@ -33,22 +33,18 @@ pub(super) struct Backlog(Mutex<Written>);
 impl Backlog {
     /// `len` is not 0.
     pub(super) fn note(&self, offset: u64, len: u64) {
-        self.lock().note(offset, len);
+        self.0.lock().note(offset, len);
     }
 
     /// A sync of the whole file begins.
     pub(super) fn forget(&self) {
-        *self.lock() = Written::default();
+        *self.0.lock() = Written::default();
     }
 
     /// Takes the backlog, cut into the ranges that are synced one at a time.
     pub(super) fn take_pieces(&self) -> Vec<Range<u64>> {
-        let written = std::mem::take(&mut *self.lock());
+        let written = std::mem::take(&mut *self.0.lock());
         written.pieces()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Written> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -17,9 +17,10 @@ use std::fs::File;
 use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{self, FallocateFlags, OFlags, SeekFrom, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 use rustix::io::Errno;
 
@@ -62,7 +63,7 @@ impl Data {
     }
 
     fn writer_lock(&self) -> MutexGuard<'_, Option<(Option<Pinned>, File)>> {
-        self.writer_lock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writer_lock.lock()
     }
 
     /// A sync of the whole file begins.

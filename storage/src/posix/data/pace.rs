@@ -6,9 +6,9 @@
 
 use std::ops::Add;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 
 /// Microseconds since boot.
@@ -105,7 +105,7 @@ pub(super) struct Queued<'a> {
 impl Drop for Queued<'_> {
     fn drop(&mut self) {
         let until = Time(self.pace.slow_until.load(Ordering::Relaxed));
-        let mut queued = self.pace.queued();
+        let mut queued = self.pace.queued.lock();
         let all_are_later = queued.iter().all(|began| *began >= until);
         let mine = queued.iter().position(|began| *began == self.began).expect("it was queued");
         queued.swap_remove(mine);
@@ -120,14 +120,10 @@ impl Pace {
         self.slow_until.load(Ordering::Relaxed) == 0
     }
 
-    fn queued(&self) -> MutexGuard<'_, Vec<Time>> {
-        self.queued.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// A write of so many bytes is queued, and in flight until the result is dropped.
     pub(super) fn queue(&self, bytes: usize) -> Queued<'_> {
         let began = Time::now();
-        self.queued().push(began);
+        self.queued.lock().push(began);
         Queued { pace: self, began, bytes }
     }
 

@@ -5,8 +5,9 @@
 
 use std::future::poll_fn;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
+
+use parking_lot::Mutex;
 
 use crate::BLOCK_BYTES;
 
@@ -50,26 +51,22 @@ fn blocks_of(bytes: &Range<u64>) -> Range<u64> {
 }
 
 impl RangeLocks {
-    fn claims(&self) -> MutexGuard<'_, Claims> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn is_free(&self, bytes: &Range<u64>) -> bool {
         let blocks = blocks_of(bytes);
-        !self.claims().list.iter().any(|claim| claim.overlaps(&blocks))
+        !self.0.lock().list.iter().any(|claim| claim.overlaps(&blocks))
     }
 
     pub(crate) async fn lock(&self, bytes: &Range<u64>) -> RangeGuard<'_> {
         let blocks = blocks_of(bytes);
         let guard = {
-            let mut claims = self.claims();
+            let mut claims = self.0.lock();
             claims.last_ticket += 1;
             let ticket = claims.last_ticket;
             claims.list.push(Claim { ticket, blocks: blocks.clone(), waker: None });
             RangeGuard { locks: self, ticket }
         };
         poll_fn(|context| {
-            let mut claims = self.claims();
+            let mut claims = self.0.lock();
             let mine = claims.position(guard.ticket);
             let waits = claims.list[..mine].iter().rev().any(|earlier| earlier.overlaps(&blocks));
             claims.list[mine].waker = waits.then(|| context.waker().clone());
@@ -82,7 +79,7 @@ impl RangeLocks {
 
 impl Drop for RangeGuard<'_> {
     fn drop(&mut self) {
-        let mut claims = self.locks.claims();
+        let mut claims = self.locks.0.lock();
         let mine = claims.position(self.ticket);
         let freed = claims.list.remove(mine).blocks;
         for later in claims.list[mine..].iter_mut().filter(|later| later.overlaps(&freed)) {

@@ -12,9 +12,10 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 pub use self::mount::Mount;
+use parking_lot::Mutex;
+
 use crate::Capabilities;
 
 /// The result of testing one property.
@@ -41,7 +42,6 @@ pub struct Row {
 
 /// Everything that one host can find out about a directory.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Report {
     /// The file system that holds the directory.
     pub mount: Mount,
@@ -93,7 +93,7 @@ pub fn probe(dir: &Path, shared: bool) -> io::Result<Report> {
 pub fn capabilities(dir: impl AsFd, direct: bool) -> io::Result<Capabilities> {
     /// By device number, type (a number is reused after an unmount) and kind of I/O.
     static KNOWN: Mutex<BTreeMap<(u64, i128, bool), Capabilities>> = Mutex::new(BTreeMap::new());
-    let known = || KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let known = || KNOWN.lock();
     let key = (rustix::fs::fstat(&dir)?.st_dev, rustix::fs::fstatfs(&dir)?.f_type.into(), direct);
     if let Some(capabilities) = known().get(&key) {
         return Ok(*capabilities);

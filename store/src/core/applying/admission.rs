@@ -2,8 +2,8 @@
 //! journal, so the unapplied work has a limit of its own.
 
 use super::Applying;
+use crate::core::Turn;
 use crate::core::consensus::{Consensus, WINDOW_SEGMENTS};
-use crate::core::turn::Turn;
 
 impl Applying {
     /// Whether the replica takes no entries until it has applied some.

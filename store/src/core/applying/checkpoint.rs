@@ -1,9 +1,10 @@
 //! Checkpoints: the state as of an applied entry, stored after the data files are synced. The journal before it can then be reused.
 
 use super::Applying;
+use crate::canary::Flaw;
 use crate::core::consensus::{Consensus, WINDOW_SEGMENTS};
 use crate::core::turn::{Life, Turn};
-use crate::core::{Canary, ConnId, Output};
+use crate::core::{ConnId, Output};
 use crate::disk::{Head, Job};
 use crate::len_of;
 use crate::state::{Local, State};
@@ -153,7 +154,7 @@ impl Applying {
 
     /// Writes the prepared checkpoint once its entry is applied.
     pub(crate) fn start_checkpoint(&mut self, turn: &mut Turn) {
-        let applied = if turn.breaks(Canary::FreeBeforeSync) { turn.state().index } else { self.applied };
+        let applied = if Flaw::FreeBeforeSync.is_on() { turn.state().index } else { self.applied };
         self.checkpointing = match std::mem::replace(&mut self.checkpointing, Checkpointing::No) {
             Checkpointing::Waiting(prepared, bytes) if prepared.index <= applied => {
                 turn.output(Output::Start(Job::Checkpoint(bytes)));

@@ -20,9 +20,8 @@ pub(super) use self::checkpoint::Checkpointed;
 use self::checkpoint::Checkpointing;
 use self::overlay::cost_of;
 pub(super) use self::overlay::{Overlay, overlap};
-use super::consensus::Consensus;
-use super::turn::Turn;
-use super::{Canary, ConnId, Output};
+use super::{ConnId, Consensus, Output, Turn};
+use crate::canary::Flaw;
 use crate::disk::{Head, Job, edges_of, is_batched};
 use crate::state::{Effect, Local};
 
@@ -173,7 +172,7 @@ impl Applying {
         assert!(self.begun() <= turn.state().index, "only agreed entries are applied");
         assert!(self.bytes <= self.agreed_bytes, "an effect is applied once");
         assert!(
-            self.synced <= self.applied || turn.breaks(Canary::FreeBeforeSync),
+            self.synced <= self.applied || Flaw::FreeBeforeSync.is_on(),
             "a checkpoint covers only applied entries"
         );
     }

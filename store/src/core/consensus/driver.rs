@@ -13,7 +13,6 @@ use super::work::entries_to_take;
 use super::writer::{Batch, Writer};
 use crate::ReplicaId;
 use crate::canary::Flaw;
-use crate::core::Canary;
 use crate::core::turn::{Life, Turn};
 use crate::disk::Head;
 use crate::disk::journal::Scanned;
@@ -378,7 +377,7 @@ impl Consensus {
 
     /// The last entry that a quorum of replicas has.
     pub(crate) fn quorum_index(&self, turn: &Turn) -> u64 {
-        if turn.breaks(Canary::AnswerBeforeQuorum) {
+        if Flaw::AnswerBeforeQuorum.is_on() {
             return self.last_index();
         }
         let mut matched: Vec<u64> = turn.state().members.voters().map(|id| self.matched(id)).collect();

@@ -32,7 +32,7 @@ pub(super) use self::view::describe_group_change;
 pub(super) use self::work::work_of;
 pub(super) use self::writer::WINDOW_SEGMENTS;
 use self::writer::Writer;
-use super::turn::Turn;
+use super::Turn;
 use crate::disk::Head;
 use crate::disk::ballast::COUNTS_AGAIN_SEGMENTS;
 use crate::disk::journal::{Position as JournalPosition, Scanned};

@@ -5,8 +5,7 @@
 
 use super::Consensus;
 use crate::ReplicaId;
-use crate::core::REPORT_TICKS;
-use crate::core::turn::Turn;
+use crate::core::{REPORT_TICKS, Turn};
 use crate::message::Role;
 use crate::state::GroupChange;
 

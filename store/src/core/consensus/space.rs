@@ -5,7 +5,7 @@
 use super::Consensus;
 use super::driver::quorum;
 use super::gauge::Estimate;
-use crate::core::turn::Turn;
+use crate::core::Turn;
 use crate::disk::ballast::COUNTS_AGAIN_SEGMENTS;
 use crate::message::Replica;
 use crate::{BLOCK, ReplicaId};

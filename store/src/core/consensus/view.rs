@@ -7,7 +7,7 @@ use super::driver::quorum;
 use super::group::{CLOSE_ENTRIES, LocalStatus};
 use super::pair::{has_sole_voter, is_pair};
 use crate::ReplicaId;
-use crate::core::turn::Turn;
+use crate::core::Turn;
 use crate::message::{MemberView, OF_ANOTHER_POOL, Response, Role, View};
 use crate::state::{GroupChange, Member, Members};
 

@@ -6,7 +6,7 @@ use raft::eraftpb;
 
 use super::Consensus;
 use crate::BLOCK;
-use crate::core::turn::Turn;
+use crate::core::Turn;
 use crate::state::Command;
 
 /// The work of an entry that may need a read, a sync or a change of the file system's metadata. Any other entry counts as 1.

@@ -14,10 +14,9 @@ use super::Repair;
 use super::piece::runs_of;
 use super::resume::may_repair;
 use crate::canary::Flaw;
-use crate::core::REPORT_TICKS;
 use crate::core::applying::{Applying, Overlay, Pin, TRAILING_SEGMENTS, overlap};
 use crate::core::consensus::{Consensus, STUCK_TICKS, is_recent};
-use crate::core::turn::Turn;
+use crate::core::{Lower, REPORT_TICKS, Turn};
 use crate::disk::{Blocks, Job};
 use crate::message::{Body, Piece};
 use crate::state::{Effect, Member};
@@ -206,12 +205,8 @@ impl Repair {
     }
 
     /// Returns whether a repair has ended, so that the reads of damaged blocks can begin again.
-    pub(crate) fn go_on_repairing(
-        &mut self,
-        turn: &mut Turn,
-        consensus: &Consensus,
-        applying: &mut Applying,
-    ) -> bool {
+    pub(crate) fn go_on_repairing(&mut self, lower: &mut Lower) -> bool {
+        let Lower { turn, consensus, applying } = lower;
         if turn.ticks() >= self.repairer.lost.1 + LOST_TICKS {
             self.repairer.lost.0.clear();
         }

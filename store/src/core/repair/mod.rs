@@ -18,9 +18,9 @@ pub(super) use self::piece::runs_of;
 pub(super) use self::resume::{copy_again, copy_journal_again, drop_overtaken_resync};
 use self::resync::Resync;
 use self::scrub::Scrubber;
+use super::Turn;
 use super::applying::{Applying, Pin};
 use super::consensus::LocalStatus;
-use super::turn::Turn;
 
 pub(super) struct Repair {
     resync: Option<Resync>,

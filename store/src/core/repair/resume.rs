@@ -9,9 +9,7 @@ use csnap_storage::replicated::protocol::FileId;
 
 use crate::blocks_around;
 use crate::canary::Flaw;
-use crate::core::applying::Applying;
-use crate::core::consensus::Consensus;
-use crate::core::turn::Turn;
+use crate::core::{Applying, Consensus, Turn};
 use crate::state::{State, Unfinished};
 
 /// A record is dropped at this multiple of the size of the index of changed regions. A full copy's 200,000 files fit.

@@ -13,10 +13,9 @@ use csnap_storage::replicated::protocol::FileId;
 
 use super::Repair;
 use crate::canary::Flaw;
-use crate::core::REPORT_TICKS;
-use crate::core::applying::Applying;
 use crate::core::consensus::{Consensus, RESERVE_SEGMENTS, Source};
 use crate::core::turn::{Life, ResyncStage, Turn};
+use crate::core::{Lower, REPORT_TICKS};
 use crate::disk::journal::Hard;
 use crate::disk::{Head, Job, READ_BYTES_MAX, Shape};
 use crate::message::{Body, Condition, NUMBER_MAX, Piece};
@@ -166,28 +165,16 @@ impl Repair {
     }
 
     /// Installs the founder's first state, which needs no copy.
-    pub(crate) fn install(
-        &mut self,
-        turn: &mut Turn,
-        consensus: &Consensus,
-        applying: &mut Applying,
-        state: State,
-    ) {
-        self.resync_from(turn, Source { id: turn.id(), group: state.group, agreed: state.index });
-        self.begin_copy(turn, consensus, applying, state);
+    pub(crate) fn install(&mut self, lower: &mut Lower, state: State) {
+        let id = lower.turn.id();
+        self.resync_from(&mut lower.turn, Source { id, group: state.group, agreed: state.index });
+        self.begin_copy(lower, state);
     }
 
-    pub(crate) fn on_state(
-        &mut self,
-        turn: &mut Turn,
-        consensus: &Consensus,
-        applying: &mut Applying,
-        from: ReplicaId,
-        bytes: &[u8],
-    ) {
+    pub(crate) fn on_state(&mut self, lower: &mut Lower, from: ReplicaId, bytes: &[u8]) {
         let is_sound = |state: &State| {
             state.group != 0
-                && [0, state.group].contains(&turn.state().group)
+                && [0, state.group].contains(&lower.turn.state().group)
                 && state.members.are_valid()
                 && state.index.max(state.term) <= NUMBER_MAX
         };
@@ -198,11 +185,12 @@ impl Repair {
                 .as_ref()
                 .is_none_or(|copying| copying.may_renew() && state.index >= copying.renew_at.0)
         {
-            self.begin_copy(turn, consensus, applying, state);
+            self.begin_copy(lower, state);
         }
     }
 
-    fn begin_copy(&mut self, turn: &mut Turn, consensus: &Consensus, applying: &mut Applying, state: State) {
+    fn begin_copy(&mut self, lower: &mut Lower, state: State) {
+        let Lower { turn, consensus, applying } = lower;
         let is_needed = |resync: &&Resync| state.index > resync.since && resync.since == turn.state().index;
         let Some(resync) = self.resync.as_ref().filter(is_needed) else { return };
         let is_renewal = resync.copying.is_some();
@@ -273,89 +261,85 @@ impl Repair {
         }
     }
 
-    pub(crate) fn go_on_resyncing(
-        &mut self,
-        turn: &mut Turn,
-        consensus: &mut Consensus,
-        applying: &mut Applying,
-        are_reads_idle: bool,
-    ) {
-        if turn.is_installing() {
+    pub(crate) fn go_on_resyncing(&mut self, lower: &mut Lower, are_reads_idle: bool) {
+        if lower.turn.is_installing() {
             return;
         }
-        let is_withdrawn = turn.state().group != 0 && *turn.condition() != Condition::Complete;
+        let is_withdrawn = lower.turn.state().group != 0 && *lower.turn.condition() != Condition::Complete;
         let (index, may_resync) = (
-            turn.state().index,
-            turn.life() == Life::Running && !consensus.is_raft_leader() && !is_withdrawn,
+            lower.turn.state().index,
+            lower.turn.life() == Life::Running && !lower.consensus.is_raft_leader() && !is_withdrawn,
         );
         if !may_resync {
-            self.note_resync_progress(turn);
+            self.note_resync_progress(&mut lower.turn);
         }
         let Some(mut resync) = self.resync.take().filter(|resync| may_resync && resync.since == index) else {
-            return self.cancel_resync(turn);
+            return self.cancel_resync(&mut lower.turn);
         };
-        let is_due = turn.ticks() >= resync.ask_at;
+        let is_due = lower.turn.ticks() >= resync.ask_at;
         match &mut resync.copying {
             None if is_due => {
-                resync.ask_at = turn.ticks() + TIMEOUT_TICKS;
-                consensus.send(turn, resync.source, Body::AskState);
+                resync.ask_at = lower.turn.ticks() + TIMEOUT_TICKS;
+                lower.consensus.send(&mut lower.turn, resync.source, Body::AskState);
             }
             None => {}
             // The journal has the source's entry after all. Dropping the journal could take back what this replica has acknowledged.
-            Some(copying) if consensus.learn_agreed(copying.state.index, copying.state.term) => {
-                return self.cancel_resync(turn);
+            Some(copying) if lower.consensus.learn_agreed(copying.state.index, copying.state.term) => {
+                return self.cancel_resync(&mut lower.turn);
             }
             Some(copying)
                 if copying.phase == Phase::Preparing
-                    && (turn.wants_checkpoint()
-                        || !applying.is_all_synced(turn, consensus)
+                    && (lower.turn.wants_checkpoint()
+                        || !lower.applying.is_all_synced(&lower.turn, &lower.consensus)
                         || !are_reads_idle) => {}
             Some(copying) if copying.phase == Phase::Preparing => {
                 copying.phase = Phase::Fetching;
-                applying.change_data_files(
-                    turn,
+                lower.applying.change_data_files(
+                    &mut lower.turn,
                     Job::Keep(copying.state.names.sizes().map(|(file, _)| file).collect()),
                 );
             }
-            Some(_) => self.go_on_copying(turn, consensus, applying, &mut resync, are_reads_idle),
+            Some(_) => self.go_on_copying(lower, &mut resync, are_reads_idle),
         }
-        self.set_resync(turn, Some(resync));
+        self.set_resync(&mut lower.turn, Some(resync));
     }
 
-    fn go_on_copying(
-        &mut self,
-        turn: &mut Turn,
-        consensus: &Consensus,
-        applying: &mut Applying,
-        resync: &mut Resync,
-        are_reads_idle: bool,
-    ) {
+    fn go_on_copying(&mut self, lower: &mut Lower, resync: &mut Resync, are_reads_idle: bool) {
         let Resync { source, ref mut ask_at, copying: Some(ref mut copying), .. } = *resync else { return };
-        let is_due = turn.ticks() >= *ask_at;
-        if applying.is_idle() {
+        let is_due = lower.turn.ticks() >= *ask_at;
+        if lower.applying.is_idle() {
             copying.patching.clear();
             if (copying.asked.is_empty() || is_due) && !copying.fetched.is_empty() {
                 copying
                     .patching
                     .extend(copying.fetched.iter().map(|(file, piece)| (*file, piece.bytes.clone())));
-                applying.change_data_files(turn, Job::Patch(std::mem::take(&mut copying.fetched)));
+                lower
+                    .applying
+                    .change_data_files(&mut lower.turn, Job::Patch(std::mem::take(&mut copying.fetched)));
             }
         }
         if copying.asked.is_empty() && copying.fetched.is_empty() {
-            choose_pass(turn, consensus, source, copying);
-            if copying.left.is_empty() && copying.retry_damaged(turn.ticks()) {
-                *ask_at = turn.ticks() + 2;
-            } else if copying.left.is_empty() && applying.is_all_synced(turn, consensus) && are_reads_idle {
-                begin_install(turn, consensus, applying, copying);
+            choose_pass(&mut lower.turn, &lower.consensus, source, copying);
+            if copying.left.is_empty() && copying.retry_damaged(lower.turn.ticks()) {
+                *ask_at = lower.turn.ticks() + 2;
+            } else if copying.left.is_empty()
+                && lower.applying.is_all_synced(&lower.turn, &lower.consensus)
+                && are_reads_idle
+            {
+                begin_install(lower, copying);
             } else if is_due {
                 self.fill_round(copying);
             }
         }
         // A fetch keeps its id when it is repeated, so that the answer of a slow disk counts.
         if is_due && !copying.asked.is_empty() {
-            (copying.asked_at, *ask_at) = (turn.ticks(), turn.ticks() + TIMEOUT_TICKS);
+            (copying.asked_at, *ask_at) = (lower.turn.ticks(), lower.turn.ticks() + TIMEOUT_TICKS);
             for (id, (file, bytes)) in copying.asked.clone() {
-                consensus.send(turn, source, Body::Fetch { id, file, bytes, at_least: copying.state.index });
+                lower.consensus.send(
+                    &mut lower.turn,
+                    source,
+                    Body::Fetch { id, file, bytes, at_least: copying.state.index },
+                );
             }
         }
     }
@@ -373,14 +357,8 @@ impl Repair {
     }
 
     /// Adopts the installed state, and restarts the lower parts from its checkpoint.
-    pub(crate) fn on_installed(
-        &mut self,
-        turn: &mut Turn,
-        consensus: &mut Consensus,
-        applying: &mut Applying,
-        head: Head,
-        saved: Local,
-    ) {
+    pub(crate) fn on_installed(&mut self, lower: &mut Lower, head: Head, saved: Local) {
+        let Lower { turn, consensus, applying } = lower;
         let Copying { mut state, progress, damaged, .. } =
             *self.resync.take().and_then(|resync| resync.copying).expect("it is installing");
         assert!(state.index > turn.state().index, "a resync moves a replica forward");
@@ -497,7 +475,8 @@ fn choose_pass(turn: &mut Turn, consensus: &Consensus, source: ReplicaId, copyin
     }
 }
 
-fn begin_install(turn: &mut Turn, consensus: &Consensus, applying: &mut Applying, copying: &mut Copying) {
+fn begin_install(lower: &mut Lower, copying: &mut Copying) {
+    let Lower { turn, consensus, applying } = lower;
     assert!(copying.left.is_empty(), "a state is installed after all its ranges are copied");
     let (State { index, term, .. }, own) = (&copying.state, consensus.hard(turn));
     let hard =

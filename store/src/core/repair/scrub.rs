@@ -8,10 +8,8 @@ use std::ops::Range;
 use csnap_storage::replicated::protocol::{FILE_BYTES_MAX, FileId};
 
 use super::Repair;
-use crate::core::REPORT_TICKS;
-use crate::core::applying::Applying;
-use crate::core::consensus::Consensus;
 use crate::core::turn::{Life, Turn};
+use crate::core::{Lower, REPORT_TICKS};
 use crate::message::Piece;
 
 /// From the beginning of one scrub to that of the next.
@@ -42,12 +40,8 @@ impl Repair {
     }
 
     /// Returns the range to read next, if a read is due.
-    pub(crate) fn go_on_scrubbing(
-        &mut self,
-        turn: &mut Turn,
-        consensus: &mut Consensus,
-        applying: &mut Applying,
-    ) -> Option<(FileId, Range<u64>)> {
+    pub(crate) fn go_on_scrubbing(&mut self, lower: &mut Lower) -> Option<(FileId, Range<u64>)> {
+        let Lower { turn, consensus, applying } = lower;
         let Scrubber { clock: Some((started, now)), reading_since: None, read_at, .. } = self.scrubber else {
             return None;
         };

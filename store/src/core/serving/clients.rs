@@ -10,10 +10,8 @@ use csnap_storage::replicated::protocol::{
 
 use super::Serving;
 use crate::canary::Flaw;
-use crate::core::applying::Applying;
 use crate::core::consensus::{Consensus, cost, space_of, work_of};
-use crate::core::turn::Turn;
-use crate::core::{Canary, ConnId, Output};
+use crate::core::{ConnId, Lower, Output, Turn};
 use crate::message::Response;
 use crate::state::{Command, Named, State};
 
@@ -61,37 +59,28 @@ impl Serving {
         self.clients.last_request.is_some_and(|tick| turn.ticks() < tick + BUSY_TICKS)
     }
 
-    pub(crate) fn on_request(
-        &mut self,
-        turn: &mut Turn,
-        consensus: &Consensus,
-        applying: &Applying,
-        conn: ConnId,
-        Request { id, call }: Request,
-    ) {
+    pub(crate) fn on_request(&mut self, lower: &mut Lower, conn: ConnId, Request { id, call }: Request) {
         let Some(&session) = self.clients.sessions.get(&conn) else { return };
         let asker = Asker { conn, id, at_least: None };
         match call {
-            _ if call.bytes() > PIECE_BYTES => self.answer(turn, asker, Err(Refusal::Invalid)),
+            _ if call.bytes() > PIECE_BYTES => self.answer(&mut lower.turn, asker, Err(Refusal::Invalid)),
             Call::WantPositions => _ = self.clients.want_positions.insert(conn),
             Call::LocalRead { file, offset, len, at_least } => {
                 self.on_local_read(
-                    turn,
+                    &lower.turn,
                     Asker { at_least: Some(at_least), ..asker },
                     Query::Read { file, offset, len },
                 );
             }
-            _ if !consensus.leads() => self.redirect(turn, consensus, conn),
+            _ if !lower.consensus.leads() => self.redirect(&mut lower.turn, &lower.consensus, conn),
             Call::Change { number, answered, change } => {
-                self.clients.last_request = Some(turn.ticks());
+                self.clients.last_request = Some(lower.turn.ticks());
                 self.clients
                     .waiting
                     .push_back((asker, Command::Change { session, number, answered, change: Some(change) }));
             }
             Call::Resume => _ = self.clients.resumed.insert(conn),
-            Call::Query(query) if turn.breaks(Canary::ReadWhenDeposed) => {
-                self.on_query(turn, consensus, applying, asker, query)
-            }
+            Call::Query(query) if Flaw::ReadWhenDeposed.is_on() => self.on_query(lower, asker, query),
             Call::Query(query) => self.clients.unconfirmed.push((asker, query)),
         }
     }
@@ -144,7 +133,8 @@ impl Serving {
         }
     }
 
-    pub(crate) fn propose_changes(&mut self, turn: &Turn, consensus: &mut Consensus, applying: &Applying) {
+    pub(crate) fn propose_changes(&mut self, lower: &mut Lower) {
+        let Lower { turn, consensus, applying } = lower;
         if self.clients.waiting.is_empty() || !consensus.can_propose(turn) {
             return;
         }
@@ -175,9 +165,8 @@ impl Serving {
             let is_write = |command: &Command| {
                 matches!(command, Command::Change { change: Some(Change::Write { .. }), .. })
             };
-            let assumed = |command| {
-                (turn.breaks(Canary::AnswerBeforeQuorum) && is_write(command)).then_some(Ok(Answer::Done))
-            };
+            let assumed =
+                |command| (Flaw::AnswerBeforeQuorum.is_on() && is_write(command)).then_some(Ok(Answer::Done));
             let outcomes: Vec<_> = commands.iter().map(assumed).collect();
             let first = consensus.propose(turn, commands).expect("a leader takes proposals");
             self.clients.proposed.extend(
@@ -221,23 +210,17 @@ impl Serving {
     }
 
     /// A query waits for its entry: the followers alone can agree on an entry, and show it to a local read, before the leader has it.
-    pub(crate) fn answer_queries(&mut self, turn: &mut Turn, consensus: &Consensus, applying: &Applying) {
-        let reached = if Flaw::ReadBehindFollowers.is_on() { u64::MAX } else { turn.state().index };
+    pub(crate) fn answer_queries(&mut self, lower: &mut Lower) {
+        let reached = if Flaw::ReadBehindFollowers.is_on() { u64::MAX } else { lower.turn.state().index };
         while let Some((_, asker, query)) =
             self.clients.confirmed.pop_front_if(|(index, ..)| *index <= reached)
         {
-            self.on_query(turn, consensus, applying, asker, query);
+            self.on_query(lower, asker, query);
         }
     }
 
-    pub(super) fn on_query(
-        &mut self,
-        turn: &mut Turn,
-        consensus: &Consensus,
-        applying: &Applying,
-        asker: Asker,
-        query: Query,
-    ) {
+    pub(super) fn on_query(&mut self, lower: &mut Lower, asker: Asker, query: Query) {
+        let Lower { turn, consensus, applying } = lower;
         let Some(&session) = self.clients.sessions.get(&asker.conn) else { return };
         let names = &turn.state().names;
         let outcome = match query {
@@ -275,12 +258,8 @@ impl Serving {
     }
 
     /// The entry that must reach the data files before a waiting client's write or read can go on.
-    pub(crate) fn entry_awaited_by_clients(
-        &self,
-        turn: &Turn,
-        consensus: &Consensus,
-        applying: &Applying,
-    ) -> Option<u64> {
+    pub(crate) fn entry_awaited_by_clients(&self, lower: &Lower) -> Option<u64> {
+        let Lower { turn, consensus, applying } = lower;
         if applying.window_bytes_left(turn, consensus) == 0 {
             Some(applying.synced() + 1)
         } else if applying.waits_for_applier(turn, consensus) {

@@ -8,9 +8,7 @@ use csnap_storage::replicated::protocol::Query;
 use super::Serving;
 use super::clients::Asker;
 use crate::canary::Flaw;
-use crate::core::applying::Applying;
-use crate::core::consensus::Consensus;
-use crate::core::turn::Turn;
+use crate::core::{Applying, Consensus, Lower, Turn};
 
 /// A read waits for its entry for at most this many ticks.
 const WAIT_TICKS: u64 = 2;
@@ -38,14 +36,14 @@ impl Serving {
         }
     }
 
-    pub(crate) fn begin_local_reads(&mut self, turn: &mut Turn, consensus: &Consensus, applying: &Applying) {
+    pub(crate) fn begin_local_reads(&mut self, lower: &mut Lower) {
         for read in std::mem::take(&mut self.early_reads) {
-            if self.can_answer(turn, applying, read.asker) {
-                self.on_query(turn, consensus, applying, read.asker, read.query);
-            } else if turn.ticks() < read.until && has_whole_state(turn, applying) {
+            if self.can_answer(&lower.turn, &lower.applying, read.asker) {
+                self.on_query(lower, read.asker, read.query);
+            } else if lower.turn.ticks() < read.until && has_whole_state(&lower.turn, &lower.applying) {
                 self.early_reads.push(read);
             } else {
-                self.give_up_if_local(turn, consensus, read.asker);
+                self.give_up_if_local(&mut lower.turn, &lower.consensus, read.asker);
             }
         }
     }

@@ -18,11 +18,7 @@ use self::local_reads::Early;
 pub(super) use self::orders::list_files;
 use self::reads::Reads;
 pub(super) use self::reads::{Read, Reader};
-use super::ConnId;
-use super::applying::Applying;
-use super::consensus::Consensus;
-use super::repair::Repair;
-use super::turn::Turn;
+use super::{Applying, ConnId, Consensus, Lower, Repair, Turn};
 use crate::message::{Piece, View};
 use crate::state::GroupChange;
 
@@ -49,14 +45,8 @@ impl Serving {
         );
     }
 
-    pub(super) fn view(
-        &self,
-        turn: &Turn,
-        consensus: &Consensus,
-        applying: &Applying,
-        repair: &Repair,
-    ) -> View {
-        consensus.view(turn, &repair.local_status(applying), self.clients.count())
+    pub(super) fn view(&self, lower: &Lower, repair: &Repair) -> View {
+        lower.consensus.view(&lower.turn, &repair.local_status(&lower.applying), self.clients.count())
     }
 
     pub(super) fn pass_scrub_result(&mut self, turn: &mut Turn, repair: &mut Repair) {

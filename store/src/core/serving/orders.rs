@@ -5,60 +5,62 @@ use std::collections::BTreeMap;
 use csnap_storage::replicated::protocol::{Change, FILES_MAX, FileId};
 
 use super::{Read, Reader, Serving};
-use crate::core::applying::Applying;
 use crate::core::consensus::{Consensus, describe_group_change};
-use crate::core::repair::Repair;
-use crate::core::turn::Turn;
-use crate::core::{ConnId, Output};
+use crate::core::{ConnId, Lower, Output, Repair, Turn};
 use crate::message::{Entry, EntryState, JournalRow, Order, Response, Upkeep};
 use crate::state::{Command, GroupChange, Members, Named, SESSIONS_MAX};
 
 impl Serving {
-    pub(crate) fn on_order(
-        &mut self,
-        turn: &mut Turn,
-        consensus: &mut Consensus,
-        applying: &mut Applying,
-        repair: &Repair,
-        conn: ConnId,
-        order: Order,
-    ) {
+    pub(crate) fn on_order(&mut self, lower: &mut Lower, repair: &Repair, conn: ConnId, order: Order) {
         let response = match order {
-            Order::Show => Response::View(self.view(turn, consensus, applying, repair)),
-            Order::Journal { count } => Response::Journal(journal(turn, consensus, applying, count as usize)),
-            Order::Condition => Response::Condition(turn.condition().clone(), turn.state().pool()),
+            Order::Show => Response::View(self.view(lower, repair)),
+            Order::Journal { count } => Response::Journal(journal(lower, count as usize)),
+            Order::Condition => {
+                Response::Condition(lower.turn.condition().clone(), lower.turn.state().pool())
+            }
             Order::Upkeep => Response::Upkeep(Upkeep {
-                files: (turn.state().names.count(), FILES_MAX),
-                sessions: (turn.state().registered_sessions(), SESSIONS_MAX),
-                scrubbed_at: turn.state().local.scrub.ended_at,
-                is_scrubbing: turn.state().local.scrub.next.is_some(),
+                files: (lower.turn.state().names.count(), FILES_MAX),
+                sessions: (lower.turn.state().registered_sessions(), SESSIONS_MAX),
+                scrubbed_at: lower.turn.state().local.scrub.ended_at,
+                is_scrubbing: lower.turn.state().local.scrub.next.is_some(),
             }),
-            Order::Files if turn.takes_part() && !turn.is_resyncing() => {
-                return applying.checkpoint_for_scrub(turn, consensus, conn);
+            Order::Files if lower.turn.takes_part() && !lower.turn.is_resyncing() => {
+                return lower.applying.checkpoint_for_scrub(&mut lower.turn, &mut lower.consensus, conn);
             }
             // The shell counts the data, unless the disk has failed.
             Order::Files | Order::DataBytes => Response::Again,
             Order::Sums { file, bytes, at_least } => {
                 let read = Read::new(Reader::Scrub(conn), file, bytes);
-                return self.read_piece(turn, consensus, applying, read, at_least);
+                return self.read_piece(lower, read, at_least);
             }
-            Order::Move { node } => consensus.move_lead(turn, &node),
-            _ if !consensus.can_change_group(turn) => Response::Again,
+            Order::Move { node } => lower.consensus.move_lead(&lower.turn, &node),
+            _ if !lower.consensus.can_change_group(&lower.turn) => Response::Again,
             Order::Remove { node }
-                if node == turn.settings().node
-                    && (turn.state().members.voters().count() > 1 || consensus.let_standby_vote(turn)) =>
+                if node == lower.turn.settings().node
+                    && (lower.turn.state().members.voters().count() > 1
+                        || lower.consensus.let_standby_vote(&lower.turn)) =>
             {
-                consensus.hand_over(turn);
+                lower.consensus.hand_over(&lower.turn);
                 Response::Again
             }
             Order::Add { node, address } => {
-                return self.order_change(turn, consensus, conn, GroupChange::Add { node, address });
+                return self.order_change(
+                    &mut lower.turn,
+                    &mut lower.consensus,
+                    conn,
+                    GroupChange::Add { node, address },
+                );
             }
             Order::Remove { node } => {
-                return self.order_change(turn, consensus, conn, GroupChange::Remove { node });
+                return self.order_change(
+                    &mut lower.turn,
+                    &mut lower.consensus,
+                    conn,
+                    GroupChange::Remove { node },
+                );
             }
         };
-        turn.output(Output::Respond { conn, response });
+        lower.turn.output(Output::Respond { conn, response });
     }
 
     fn order_change(
@@ -111,7 +113,8 @@ fn paths(turn: &Turn) -> BTreeMap<FileId, &str> {
 }
 
 /// The last entries, and those that were last replaced.
-fn journal(turn: &Turn, consensus: &Consensus, applying: &Applying, count: usize) -> Vec<JournalRow> {
+fn journal(lower: &Lower, count: usize) -> Vec<JournalRow> {
+    let Lower { turn, consensus, applying } = lower;
     let (log, paths) = (consensus.log(), paths(turn));
     let state_of = |index| match index {
         _ if index <= applying.synced() => EntryState::Committed,

@@ -13,14 +13,12 @@ use csnap_storage::{BLOCK_BYTES, NO_MORE_DATA};
 use super::Serving;
 use super::clients::Asker;
 use super::walk::Walk;
+use crate::canary::Flaw;
 use crate::core::applying::{Applying, Pin, overlap};
-use crate::core::consensus::Consensus;
 use crate::core::repair::{Repair, runs_of};
-use crate::core::turn::Turn;
-use crate::core::{Canary, ConnId, Output};
+use crate::core::{ConnId, Consensus, Lower, Output, Turn};
 use crate::disk::{Blocks, Job, READ_BYTES_MAX, sum_of};
-use crate::message::are_blocks;
-use crate::message::{Body, Piece, Response};
+use crate::message::{Body, Piece, Response, are_blocks};
 use crate::state::Command;
 use crate::{BLOCK, ReplicaId, blocks_around, len_of};
 
@@ -101,14 +99,8 @@ impl Serving {
     }
 
     /// Queues a read of a replica or a scrub. The search for data does not see the overlay, so the read waits until `at_least` is applied.
-    pub(crate) fn read_piece(
-        &mut self,
-        turn: &mut Turn,
-        consensus: &Consensus,
-        applying: &Applying,
-        read: Read,
-        at_least: u64,
-    ) {
+    pub(crate) fn read_piece(&mut self, lower: &mut Lower, read: Read, at_least: u64) {
+        let Lower { turn, consensus, applying } = lower;
         let is_able = turn.takes_part() && !turn.is_resyncing() && are_blocks(&read.bytes);
         if is_able
             && at_least <= turn.state().index
@@ -183,7 +175,8 @@ impl Serving {
             .min()
     }
 
-    pub(crate) fn go_on_reading(&mut self, turn: &mut Turn, consensus: &Consensus, applying: &Applying) {
+    pub(crate) fn go_on_reading(&mut self, lower: &mut Lower) {
+        let Lower { turn, consensus, applying } = lower;
         let applied = applying.applied();
         while let Some((_, read)) = self.reads.unsettled.pop_front_if(|(index, _)| *index <= applied) {
             self.reads.queue.push_front(read);
@@ -219,18 +212,11 @@ impl Serving {
         }
     }
 
-    pub(crate) fn on_examined(
-        &mut self,
-        turn: &mut Turn,
-        consensus: &Consensus,
-        applying: &Applying,
-        id: u64,
-        answer: Answer,
-    ) {
+    pub(crate) fn on_examined(&mut self, lower: &mut Lower, id: u64, answer: Answer) {
         let Some((asker, file, _)) = self.reads.examining.remove(&id) else {
-            return self.on_searched(turn, consensus, applying, id, answer);
+            return self.on_searched(lower, id, answer);
         };
-        let outcome = match (turn.state().names.size(file), answer) {
+        let outcome = match (lower.turn.state().names.size(file), answer) {
             (Err(refusal), _) => Err(refusal),
             (Ok(size_bytes), Answer::Stat { allocated_bytes, .. }) => {
                 Ok(Answer::Stat { size_bytes, allocated_bytes })
@@ -243,37 +229,30 @@ impl Serving {
             }
             (Ok(_), _) => unreachable!("the disk answers what it was asked"),
         };
-        self.answer(turn, asker, outcome);
+        self.answer(&mut lower.turn, asker, outcome);
     }
 
-    pub(crate) fn on_read(
-        &mut self,
-        turn: &mut Turn,
-        consensus: &mut Consensus,
-        applying: &Applying,
-        repair: &mut Repair,
-        id: u64,
-        mut blocks: Blocks,
-    ) {
+    pub(crate) fn on_read(&mut self, lower: &mut Lower, repair: &mut Repair, id: u64, mut blocks: Blocks) {
         let (read, pin, _) = self.reads.on_disk.remove(&id).expect("it was asked for");
         self.reads.on_disk_bytes -= read.cost();
         assert!(
             !self.reads.on_disk.is_empty() || self.reads.on_disk_bytes == 0,
             "a read's bytes are counted once"
         );
-        if matches!(read.reader, Reader::Client(asker, _) if !self.can_answer(turn, applying, asker)) {
-            return self.decline(turn, consensus, &read);
+        if matches!(read.reader, Reader::Client(asker, _) if !self.can_answer(&lower.turn, &lower.applying, asker))
+        {
+            return self.decline(&mut lower.turn, &lower.consensus, &read);
         }
-        let size = turn.state().names.size(read.file);
+        let size = lower.turn.state().names.size(read.file);
         if size.is_err() {
             // The file is freed. The entry that frees the file will reach the other replica too.
             blocks = Blocks { start: read.bytes.end, data: Bytes::new(), damaged: Vec::new() };
         }
         let found = blocks.start..blocks.start + blocks.data.len() as u64;
-        let effects = if turn.breaks(Canary::SkipOverlay) {
+        let effects = if Flaw::SkipOverlay.is_on() {
             Vec::new()
         } else {
-            applying.overlay().touching(read.file, &found, pin.index)
+            lower.applying.overlay().touching(read.file, &found, pin.index)
         };
         let covered = |block: u64| {
             effects.iter().map(move |effect| len_of(overlap(&effect.bytes(), &(block..block + BLOCK)))).max()
@@ -281,7 +260,7 @@ impl Serving {
         blocks.damaged.retain(|block| covered(*block) != Some(BLOCK_BYTES));
         // A block that was being changed in part may have been read without its checksum.
         if blocks.damaged.iter().any(|block| covered(*block).is_some_and(|len| len > 0)) {
-            return self.reads.unsettled.push_back((turn.state().index, read));
+            return self.reads.unsettled.push_back((lower.turn.state().index, read));
         }
         if !effects.is_empty() {
             let mut data = blocks.data.to_vec();
@@ -290,55 +269,55 @@ impl Serving {
         }
         // A crash may have torn the block, and then the replay heals it. But a new leader's replay can wait for the very replica that asks.
         // That replica then takes the block as damaged, and gets the content from the journal or by a repair.
-        let may_be_torn = turn.state().index < applying.replay_until() && !consensus.leads();
-        let holds_up_replay = consensus.is_raft_leader()
-            && matches!(read.reader, Reader::Peer(id, _) if consensus.heard_of(id).is_some_and(|heard| heard.is_behind));
+        let may_be_torn =
+            lower.turn.state().index < lower.applying.replay_until() && !lower.consensus.leads();
+        let holds_up_replay = lower.consensus.is_raft_leader()
+            && matches!(read.reader, Reader::Peer(id, _) if lower.consensus.heard_of(id).is_some_and(|heard| heard.is_behind));
         if !blocks.damaged.is_empty() && (may_be_torn && !holds_up_replay || repair.may_have_raced(pin)) {
             return if matches!(read.reader, Reader::Client(..)) {
                 self.reads.queue.push_back(read)
             } else {
-                self.decline(turn, consensus, &read)
+                self.decline(&mut lower.turn, &lower.consensus, &read)
             };
         }
         let mut damaged = blocks.damaged.clone();
         if may_be_torn && !damaged.is_empty() {
-            keep_untorn(turn, consensus, read.file, &mut damaged);
+            keep_untorn(&lower.turn, &lower.consensus, read.file, &mut damaged);
         }
         let are_lost = repair.on_damage(read.file, &damaged);
         if let (Reader::Peer(to, _), Some(block)) = (&read.reader, damaged.first())
-            && repair.withholds_damage(turn, consensus, *to, read.file, *block)
+            && repair.withholds_damage(&mut lower.turn, &mut lower.consensus, *to, read.file, *block)
         {
             // The leader may just have stepped down in favour of a replica with the good copy.
-            self.redirect_clients(turn, consensus);
-            return self.decline(turn, consensus, &read);
+            self.redirect_clients(&mut lower.turn, &mut lower.consensus);
+            return self.decline(&mut lower.turn, &lower.consensus, &read);
         }
         match (&read.reader, size) {
-            (Reader::Client(asker, _), Err(refusal)) => self.answer(turn, *asker, Err(refusal)),
+            (Reader::Client(asker, _), Err(refusal)) => self.answer(&mut lower.turn, *asker, Err(refusal)),
             (Reader::Client(asker, wanted), Ok(size)) if blocks.damaged.is_empty() => {
                 assert_eq!(found, read.bytes, "a client's read is whole");
                 let wanted = len_of(blocks.start..wanted.start)
                     ..len_of(blocks.start..wanted.end.min(size).max(wanted.start));
-                self.answer(turn, *asker, Ok(Answer::Data(blocks.data.slice(wanted))));
+                self.answer(&mut lower.turn, *asker, Ok(Answer::Data(blocks.data.slice(wanted))));
             }
             // A local read does not wait for the repair: its client asks the leader.
             (Reader::Client(asker, _), _) if are_lost || asker.at_least.is_some() => {
-                self.answer(turn, *asker, Err(Refusal::Damaged))
+                self.answer(&mut lower.turn, *asker, Err(Refusal::Damaged))
             }
             (Reader::Client(..), _) => self.reads.damaged.push(read),
-            _ => self.on_part_read(turn, consensus, applying, read, runs_of(&blocks), blocks.damaged),
+            _ => self.on_part_read(lower, read, runs_of(&blocks), blocks.damaged),
         }
     }
 
     /// Answers a read of another replica or of a scrub.
     pub(super) fn deliver(
         &mut self,
-        turn: &mut Turn,
-        consensus: &Consensus,
-        applying: &Applying,
+        lower: &mut Lower,
         read: Read,
         runs: Vec<(u64, Bytes)>,
         damaged: Vec<u64>,
     ) {
+        let Lower { turn, consensus, applying } = lower;
         let mut piece =
             Piece { bytes: read.bytes, runs, damaged, index: turn.state().index.max(applying.whole_from()) };
         match read.reader {
@@ -381,9 +360,9 @@ impl Serving {
         !self.reads.unsettled.is_empty() || !self.reads.examinations.is_empty()
     }
 
-    pub(crate) fn retry_damaged(&mut self, turn: &mut Turn, consensus: &Consensus, applying: &Applying) {
+    pub(crate) fn retry_damaged(&mut self, lower: &mut Lower) {
         self.reads.queue.extend(self.reads.damaged.drain(..));
-        self.go_on_reading(turn, consensus, applying);
+        self.go_on_reading(lower);
     }
 }
 

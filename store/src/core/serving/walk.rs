@@ -9,10 +9,7 @@ use csnap_storage::replicated::protocol::Answer;
 
 use super::Serving;
 use super::reads::{Read, Reader};
-use crate::core::Output;
-use crate::core::applying::Applying;
-use crate::core::consensus::Consensus;
-use crate::core::turn::Turn;
+use crate::core::{Lower, Output, Turn};
 use crate::disk::{Job, READ_BYTES_MAX};
 use crate::{BLOCK, ReplicaId, len_of};
 
@@ -42,18 +39,11 @@ impl Serving {
             .insert(id, Walk { read, searching_since: Some(turn.ticks()), unread_parts: 0, runs, damaged });
     }
 
-    pub(super) fn on_searched(
-        &mut self,
-        turn: &mut Turn,
-        consensus: &Consensus,
-        applying: &Applying,
-        id: u64,
-        answer: Answer,
-    ) {
+    pub(super) fn on_searched(&mut self, lower: &mut Lower, id: u64, answer: Answer) {
         let mut walk = self.reads.walks.remove(&id).expect("it was asked for");
         let Answer::Extents(mut extents) = answer else { unreachable!("the disk answers what it was asked") };
         let (file, end, mut room) = (walk.read.file, walk.read.bytes.end, READ_BYTES_MAX);
-        if turn.state().names.size(file).is_err() {
+        if lower.turn.state().names.size(file).is_err() {
             extents = vec![NO_MORE_DATA];
         }
         for extent in extents {
@@ -73,41 +63,32 @@ impl Serving {
             }
         }
         walk.searching_since = None;
-        self.go_on_walking(turn, consensus, applying, id, walk);
+        self.go_on_walking(lower, id, walk);
     }
 
     /// A short read is its own only part.
     pub(super) fn on_part_read(
         &mut self,
-        turn: &mut Turn,
-        consensus: &Consensus,
-        applying: &Applying,
+        lower: &mut Lower,
         read: Read,
         runs: Vec<(u64, Bytes)>,
         damaged: Vec<u64>,
     ) {
-        let Some(id) = read.walk else { return self.deliver(turn, consensus, applying, read, runs, damaged) };
+        let Some(id) = read.walk else { return self.deliver(lower, read, runs, damaged) };
         if let Some(mut walk) = self.reads.walks.remove(&id) {
             walk.runs.extend(runs);
             walk.damaged.extend(damaged);
             walk.unread_parts -= 1;
-            self.go_on_walking(turn, consensus, applying, id, walk);
+            self.go_on_walking(lower, id, walk);
         }
     }
 
-    fn go_on_walking(
-        &mut self,
-        turn: &mut Turn,
-        consensus: &Consensus,
-        applying: &Applying,
-        id: u64,
-        mut walk: Walk,
-    ) {
+    fn go_on_walking(&mut self, lower: &mut Lower, id: u64, mut walk: Walk) {
         if walk.unread_parts > 0 {
             return drop(self.reads.walks.insert(id, walk));
         }
         walk.runs.sort_by_key(|(offset, _)| *offset);
         walk.damaged.sort_unstable();
-        self.deliver(turn, consensus, applying, walk.read, walk.runs, walk.damaged);
+        self.deliver(lower, walk.read, walk.runs, walk.damaged);
     }
 }

@@ -8,7 +8,7 @@ use core::net::SocketAddr;
 
 use csnap_storage::replicated::protocol::FileId;
 
-use super::{Canary, Output, Settings};
+use super::{Output, Settings};
 use crate::ReplicaId;
 use crate::message::{Body, Condition, Entry, Envelope};
 use crate::state::{Named, State};
@@ -183,18 +183,5 @@ impl Turn {
 
     pub(super) fn take_outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.out)
-    }
-
-    #[cfg(feature = "canary")]
-    pub(super) fn breaks(&self, rule: Canary) -> bool {
-        self.settings.canary == Some(rule)
-    }
-}
-
-#[cfg(not(feature = "canary"))]
-impl Turn {
-    #[allow(clippy::unused_self, reason = "the same call with and without the feature")]
-    pub(super) fn breaks(&self, _rule: Canary) -> bool {
-        false
     }
 }

@@ -10,7 +10,7 @@ use csnap_client::BlockRun;
 use csnap_client::core::{Input, IoFailure, IoId, IoOp, RequestError, RequestKey};
 use csnap_client::files::{Caches, Files, Found, Host, merge_reads};
 use csnap_proto::message::volume::{Base, Geometry};
-use csnap_proto::sums::{ARENA_SUMS_AT, Summer};
+use csnap_proto::sums::{ARENA_SUMS_AT, Summer, Verdict};
 use csnap_proto::{ChunkRange, InstanceId, Layer, Location};
 use csnap_server::arena::arena_path;
 use csnap_storage::{BLOCK_BYTES, Storage, Writer};
@@ -231,9 +231,12 @@ fn expect_sums(sim: &mut Sim, summer: Summer, (path, sums_at): (&str, u64), offs
         known[..found.len()].copy_from_slice(&found);
         Ok(())
     };
-    match summer.first_damaged(offset / BLOCK_BYTES as u64, content, read) {
-        Ok(None) => sim.tally.reached("content at rest was read, and had its sums"),
-        Ok(Some(block)) => {
+    let first = offset / BLOCK_BYTES as u64;
+    match summer.judge(first, &summer.sums(first, content), read) {
+        Ok(Verdict::Sound | Verdict::Unverified) => {
+            sim.tally.reached("content at rest was read, and had its sums")
+        }
+        Ok(Verdict::Damaged(block)) => {
             sim.violation(format!("block {block} of {path} was read, and does not have its sum"));
         }
         Err(()) => {} // There are none yet.

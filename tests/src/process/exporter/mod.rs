@@ -326,7 +326,7 @@ impl ExporterProc {
             attach,
             unique_cache_bytes: sim.plan.unique_cache_bytes,
             writeback_bytes: sim.plan.writeback_bytes,
-            canaries: sim.plan.canaries.client.clone(),
+            canaries: sim.plan.canaries.client,
         };
         let number = what.number;
         let attachment = Attachment {

@@ -314,7 +314,7 @@ impl ServerProc {
     fn on_ended(&mut self, sim: &mut Sim, ended: Ended) {
         match ended {
             Ended::Opened(Ok(mut pool)) => {
-                pool.canaries = sim.plan.canaries.term.clone();
+                pool.canaries = sim.plan.canaries.term;
                 // Every other one keeps all of the map in pages.
                 let paged = MapMemory { cache_bytes: 64 << 10, whole_bytes_max: 0 };
                 let memory = if self.id.0 % 2 == 1 { paged } else { MapMemory::default() };

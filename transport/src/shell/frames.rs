@@ -6,6 +6,9 @@ use bytes::BytesMut;
 use csnap_proto::frame::{FrameDecoder, Message, encode};
 use csnap_proto::{Frame, RequestId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::mpsc;
+
+use super::Stream;
 
 /// The least room that a read gets. The buffer grows for longer frames.
 const READ_BYTES: usize = 4 << 10;
@@ -70,4 +73,34 @@ pub async fn send<M: Message>(stream: &mut (impl AsyncWrite + Unpin), frame: &Fr
     encode(frame, &mut bytes);
     stream.write_all(&bytes).await?;
     stream.flush().await
+}
+
+/// Sends the frames of `outgoing`, and passes on those that arrive, until the stream or `outgoing` ends.
+///
+/// # Errors
+/// As [`next`] and [`send`].
+pub async fn converse<Out: Message, In: Message, Event>(
+    stream: Stream,
+    mut outgoing: mpsc::Receiver<Frame<Out>>,
+    events: &mpsc::Sender<Event>,
+    event: impl Fn(Frame<In>) -> Event,
+) -> io::Result<()> {
+    let (mut reader, mut writer) = stream.into_split();
+    let read = async {
+        let mut decoder = FrameDecoder::default();
+        while let Some(frame) = next(&mut reader, &mut decoder).await? {
+            let _ = events.send(event(frame)).await;
+        }
+        Ok(())
+    };
+    let write = async {
+        while let Some(frame) = outgoing.recv().await {
+            send(&mut writer, &frame).await?;
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = read => ended,
+        ended = write => ended,
+    }
 }

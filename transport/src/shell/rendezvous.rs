@@ -45,7 +45,8 @@ impl Rendezvous {
     /// # Errors
     /// The process cannot have a unix socket.
     pub fn new() -> io::Result<Self> {
-        let ticket = Ticket { name: random()?, client_secret: random()?, listener_secret: random()? };
+        let random = || u128::from_le_bytes(super::os::draw());
+        let ticket = Ticket { name: random(), client_secret: random(), listener_secret: random() };
         Ok(Self { listener: UnixListener::bind(ticket.address())?, ticket })
     }
 
@@ -59,12 +60,6 @@ impl Rendezvous {
         stream.write_u128(self.ticket.listener_secret).await?;
         Ok(stream)
     }
-}
-
-fn random() -> io::Result<u128> {
-    let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|error| io::Error::other(error.to_string()))?;
-    Ok(u128::from_le_bytes(bytes))
 }
 
 async fn expect(stream: &mut UnixStream, secret: u128) -> io::Result<()> {

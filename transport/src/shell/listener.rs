@@ -6,9 +6,9 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 
 use nix::unistd::{Gid, User, getegid, getgroups};
+use parking_lot::Mutex;
 use rustix::process::geteuid;
 use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
@@ -26,7 +26,6 @@ static TRUSTED_BY_PROGRAM: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 
 /// Whom a client trusts besides the users that the module names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Also {
     /// No other user.
     NoOne,
@@ -36,7 +35,7 @@ pub enum Also {
 
 /// Makes this process trust the listeners of a user from now on.
 pub fn trust(uid: u32) {
-    TRUSTED_BY_PROGRAM.lock().unwrap_or_else(PoisonError::into_inner).insert(uid);
+    TRUSTED_BY_PROGRAM.lock().insert(uid);
 }
 
 /// The users whose listeners this process trusts. May ask a directory service. Unknown names are ignored.
@@ -44,7 +43,7 @@ pub fn trust(uid: u32) {
 pub fn trusted_users() -> BTreeSet<u32> {
     let listed = std::env::var(TRUSTED_USERS_VARIABLE).unwrap_or_default();
     let names = listed.split(',').map(str::trim).filter(|name| !name.is_empty()).chain([DAEMON_USER]);
-    let mut users = TRUSTED_BY_PROGRAM.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let mut users = TRUSTED_BY_PROGRAM.lock().clone();
     users.extend([0, geteuid().as_raw()]);
     users.extend(names.filter_map(|name| Account::Name(name.to_owned()).uid().ok()));
     users

@@ -3,9 +3,10 @@
 //! Local reads have a session of their own, inside the first. They are given up with their connection, and repeated at the leader.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use futures_util::FutureExt;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
 use super::carrier::Carrier;
@@ -89,7 +90,7 @@ impl Session {
         change: Change,
         horizon: &Arc<Horizon>,
     ) -> impl Future<Output = Outcome> + use<> {
-        let mut calls = self.calls();
+        let mut calls = self.calls.lock();
         calls.last_number += 1;
         let call = Call::Change { number: calls.last_number, answered: 0, change };
         self.submit(calls, call, horizon).map(|told| told.expect(KEPT))
@@ -100,7 +101,7 @@ impl Session {
         query: Query,
         horizon: &Arc<Horizon>,
     ) -> impl Future<Output = Outcome> + use<> {
-        self.submit(self.calls(), Call::Query(query), horizon).map(|told| told.expect(KEPT))
+        self.submit(self.calls.lock(), Call::Query(query), horizon).map(|told| told.expect(KEPT))
     }
 
     /// Is answered once there is a leader.
@@ -118,7 +119,7 @@ impl Session {
     }
 
     fn submit_if_connected(&self, call: Call, horizon: &Arc<Horizon>) -> Option<oneshot::Receiver<Outcome>> {
-        let mut calls = self.calls();
+        let mut calls = self.calls.lock();
         if calls.is_connected {
             return Some(self.submit(calls, call, horizon));
         }
@@ -129,7 +130,7 @@ impl Session {
     }
 
     pub(super) fn invalidate(&self, horizon: &Horizon) {
-        horizon.invalidate(self.calls().last_id);
+        horizon.invalidate(self.calls.lock().last_id);
     }
 
     fn submit(
@@ -148,30 +149,30 @@ impl Session {
     }
 
     pub(super) fn oldest_call(&self) -> Option<u64> {
-        self.calls().waiting.keys().next().copied()
+        self.calls.lock().waiting.keys().next().copied()
     }
 
     pub(super) fn wants_connection(&self) -> bool {
-        let calls = self.calls();
+        let calls = self.calls.lock();
         calls.was_missed || !calls.waiting.is_empty()
     }
 
     pub(super) fn on_connected(&self) {
-        self.calls().is_connected = true;
+        self.calls.lock().is_connected = true;
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.calls().waiting.is_empty()
+        self.calls.lock().waiting.is_empty()
     }
 
     /// Whether the stores must know this session. They may forget one without a run, such as an agent's, which must still be able to read.
     pub(super) fn is_registered(&self) -> bool {
-        self.calls().is_registered
+        self.calls.lock().is_registered
     }
 
     /// The next requests for the present connection, as far as the window allows.
     pub(super) fn take_requests(&self) -> Vec<Request> {
-        let Calls { waiting, last_number, sent, in_flight, .. } = &mut *self.calls();
+        let Calls { waiting, last_number, sent, in_flight, .. } = &mut *self.calls.lock();
         let number_of = |waiting: &Waiting| match &waiting.call {
             Call::Change { number, .. } => Some(*number),
             _ => None,
@@ -194,7 +195,7 @@ impl Session {
     }
 
     pub(super) fn answer(&self, id: u64, outcome: Outcome, position: Option<Position>) {
-        let mut calls = self.calls();
+        let mut calls = self.calls.lock();
         if id <= calls.sent
             && let Some(Waiting { call, tell, horizon }) = calls.waiting.remove(&id)
         {
@@ -213,7 +214,7 @@ impl Session {
 
     /// The connection is gone. Everything unanswered is sent again, except local reads, and queries that nobody waits for.
     pub(super) fn rewind(&self) {
-        let calls = &mut *self.calls();
+        let calls = &mut *self.calls.lock();
         calls.waiting.retain(|_, Waiting { call, tell, .. }| match call {
             Call::Change { .. } => true,
             Call::LocalRead { .. } => false,
@@ -221,9 +222,5 @@ impl Session {
         });
         (calls.is_connected, calls.was_missed) = (false, false);
         (calls.sent, calls.in_flight) = (0, (0, 0));
-    }
-
-    fn calls(&self) -> MutexGuard<'_, Calls> {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

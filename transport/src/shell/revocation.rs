@@ -4,15 +4,19 @@
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak};
+use std::sync::{Arc, Once, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 static OPEN: Mutex<Vec<Weak<Watch>>> = Mutex::new(Vec::new());
 
 /// The state of one connection.
+#[derive(derive_more::Debug)]
+#[debug("Watch")]
 pub(crate) struct Watch {
     look_up: Box<dyn Fn() -> bool + Send + Sync>,
     is_revoked: AtomicBool,
@@ -24,12 +28,6 @@ pub(crate) struct Watch {
 pub(crate) enum Direction {
     Read,
     Write,
-}
-
-impl std::fmt::Debug for Watch {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Watch").finish_non_exhaustive()
-    }
 }
 
 impl Watch {
@@ -88,5 +86,5 @@ fn check_all() {
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use csnap_transport::Unreached;
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -78,17 +79,13 @@ impl Carrier {
         Self { session, start: Instant::now(), line, findings, local }
     }
 
-    fn line(&self) -> MutexGuard<'_, Line> {
-        self.line.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn findings(&self) -> MutexGuard<'_, Findings> {
-        self.findings.lock().unwrap_or_else(PoisonError::into_inner)
+        self.findings.lock()
     }
 
     /// Sends the session's new calls from the calling thread. Whatever would wait is left to the task.
     pub(super) fn send(&self) {
-        let is_done = self.line.try_lock().is_ok_and(|mut line| {
+        let is_done = self.line.try_lock().is_some_and(|mut line| {
             let requests = line.link.take_requests(self.start.elapsed());
             line.queue(&requests);
             let sent = line.poll_send(&mut Context::from_waker(Waker::noop()));
@@ -107,7 +104,7 @@ impl Carrier {
             if let Some(at) = wakes_at.map(|at| self.start + at).filter(|at| *at != timer.deadline()) {
                 timer.as_mut().reset(at);
             }
-            let send_fails = poll_fn(|context| match self.line().poll_send(context) {
+            let send_fails = poll_fn(|context| match self.line.lock().poll_send(context) {
                 Poll::Ready(Err(_)) => Poll::Ready(()),
                 _ => Poll::Pending,
             });
@@ -117,12 +114,12 @@ impl Carrier {
                 heard = self.hear(&mut connection) => heard.is_none(),
                 () = self.session.submitted.notified() => false,
                 () = &mut timer, if wakes_at.is_some() => {
-                    self.line().wakes_at = None;
+                    self.line.lock().wakes_at = None;
                     false
                 }
             };
             if is_broken {
-                let mut line = self.line();
+                let mut line = self.line.lock();
                 (connection, line.writer) = (Connection::None, None);
                 line.link.on_closed(self.start.elapsed());
             }
@@ -131,7 +128,7 @@ impl Carrier {
 
     /// Does what the link wants, and returns when to wake.
     fn act<'a>(&'a self, connection: &mut Connection<'a>) -> Option<Duration> {
-        let mut line = self.line();
+        let mut line = self.line.lock();
         while let Some(action) = line.link.poll(self.start.elapsed()) {
             match action {
                 Action::Connect(address) => {
@@ -160,7 +157,7 @@ impl Carrier {
             }
             Connection::Open(reader) => {
                 let mut next = Some(reader.next(FRAME_BYTES_MAX).await.ok()?.0);
-                let (mut line, now) = (self.line(), self.start.elapsed());
+                let (mut line, now) = (self.line.lock(), self.start.elapsed());
                 while let Some(reply) = next {
                     if let Reply::Pool(_, members) = &reply
                         && !self.session.is_local()
@@ -179,7 +176,7 @@ impl Carrier {
     fn on_connected(&self, writer: Writer) {
         let resume = self.session.is_registered().then_some(Call::Resume);
         let calls = resume.into_iter().chain([Call::WantPositions]);
-        let mut line = self.line();
+        let mut line = self.line.lock();
         line.writer = Some(writer);
         line.queue(&Vec::from_iter(calls.map(|call| Request { id: 0, call })));
         line.link.on_connected();

@@ -8,10 +8,11 @@
 //! of them are never replaced at one instant) are logged once, and the last good ones are used on.
 
 use std::os::unix::fs::MetadataExt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use csnap_proto::{Caller, Principal};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -28,7 +29,7 @@ use super::metered::Metered;
 use super::revocation::Watch;
 use super::stream::Encrypted;
 use super::trust::Trust;
-use super::{Stream, TlsConfig, Unreached, explain, pem};
+use crate::{Stream, TlsConfig, Unreached, explain, pem};
 
 /// Most that is read of a peer before it has proved who it is, bytes: a chain of certificates and room. rustls bounds
 /// single messages; this bounds all of them.
@@ -149,7 +150,7 @@ impl Tls {
     /// By the files as they are, or the last good ones.
     fn current(&self) -> Loaded {
         let Inner { config, kept } = &*self.0;
-        let mut kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = kept.lock();
         if kept.looked_at.elapsed() >= LOOK_AGAIN {
             kept.looked_at = Instant::now();
             let found = stamp(config);

@@ -9,7 +9,6 @@
 //! A proof is a BLAKE3 MAC, keyed with the pool's secret, of the side, both challenges and the server's address. The address keeps a
 //! process that took over a dead server's port from relaying the handshake to the live server.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::LazyLock;
 
@@ -45,7 +44,8 @@ static HELLO: LazyLock<Bytes> = LazyLock::new(|| {
 type Challenge = [u8; 32];
 
 /// The key that everyone has who can read the pool.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("PoolSecret(…)")]
 pub struct PoolSecret([u8; 32]);
 
 impl PoolSecret {
@@ -59,12 +59,6 @@ impl PoolSecret {
         let address = format!("{} {}", server.ip().to_canonical(), server.port());
         let mut mac = blake3::Hasher::new_keyed(&self.0);
         mac.update(side).update(challenges[0]).update(challenges[1]).update(address.as_bytes()).finalize()
-    }
-}
-
-impl fmt::Debug for PoolSecret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("PoolSecret(…)")
     }
 }
 
@@ -109,7 +103,7 @@ async fn admit_by_tls(mut stream: TcpStream, tls: &Tls) -> Result<Stream, Unreac
 }
 
 async fn admit_by_secret(mut stream: TcpStream, secret: &PoolSecret) -> Result<Stream, Unreached> {
-    let (ours, address) = (challenge()?, stream.local_addr()?);
+    let (ours, address) = (super::os::draw(), stream.local_addr()?);
     stream.write_all(&[&GREETING[..], &[BY_SECRET], &ours].concat()).await?;
     let (theirs, proof) = (read(&mut stream).await?, read(&mut stream).await?);
     // Hashes are compared in constant time.
@@ -187,7 +181,7 @@ async fn prove_by_secret(
     secret: &PoolSecret,
     theirs: Challenge,
 ) -> Result<Stream, Unreached> {
-    let (ours, address) = (challenge()?, stream.peer_addr()?);
+    let (ours, address) = (super::os::draw(), stream.peer_addr()?);
     stream
         .write_all(&[ours, *secret.proof(b"client", [&theirs, &ours], address).as_bytes()].concat())
         .await?;
@@ -203,13 +197,6 @@ async fn prove_by_secret(
 async fn read<const BYTES: usize>(stream: &mut TcpStream) -> std::io::Result<[u8; BYTES]> {
     let mut bytes = [0; BYTES];
     stream.read_exact(&mut bytes).await?;
-    Ok(bytes)
-}
-
-fn challenge() -> Result<Challenge, Unreached> {
-    let mut bytes = Challenge::default();
-    getrandom::fill(&mut bytes)
-        .map_err(|error| Unreached::Away(format!("cannot get random bytes: {error}")))?;
     Ok(bytes)
 }
 

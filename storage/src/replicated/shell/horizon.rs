@@ -1,6 +1,6 @@
 //! The newest entry of the journal that one storage has seen. The replica on its own host may answer its reads from that entry on.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
 
 use super::protocol::Position;
 
@@ -18,18 +18,18 @@ struct Seen {
 impl Horizon {
     /// `None` if the leader must answer.
     pub(super) fn get(&self) -> Option<Position> {
-        let seen = self.seen();
+        let seen = self.0.lock();
         seen.position.filter(|_| seen.stale_through.is_none())
     }
 
     /// Another process has changed a file, which the answers to the calls up to `last_id` need not include.
     pub(super) fn invalidate(&self, last_id: u64) {
-        self.seen().stale_through = Some(last_id);
+        self.0.lock().stale_through = Some(last_id);
     }
 
     /// A leader of an older release names no position.
     pub(super) fn on_leader_answer(&self, id: u64, position: Option<Position>) {
-        let mut seen = self.seen();
+        let mut seen = self.0.lock();
         seen.stale_through.take_if(|last_id| *last_id < id);
         if !is_later(seen.position, position) {
             seen.position = position;
@@ -38,14 +38,10 @@ impl Horizon {
 
     /// Later reads must not go back, even if the replica restarts.
     pub(super) fn on_local_answer(&self, position: Option<Position>) {
-        let mut seen = self.seen();
+        let mut seen = self.0.lock();
         if is_later(position, seen.position) {
             seen.position = position;
         }
-    }
-
-    fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -10,3 +10,11 @@ use tokio::runtime::Runtime;
 pub fn block_on(runtime: &Runtime, daemon: Pin<&mut dyn Future<Output = ()>>) {
     runtime.block_on(daemon);
 }
+
+/// A runtime for the calling thread, with I/O and timers.
+///
+/// # Errors
+/// The process is out of file descriptors.
+pub fn new() -> std::io::Result<Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()
+}

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, TcpListener};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// Ports below are other programs' by custom.
 const LEAST: u16 = 10_000;
@@ -26,11 +27,8 @@ pub fn free_port(ip: IpAddr) -> io::Result<TcpListener> {
     let first_given = range.split_whitespace().next().and_then(|port| port.parse::<u16>().ok());
     let below = first_given.unwrap_or(0).saturating_sub(LEAST);
     for _ in 0..ATTEMPTS {
-        let mut bytes = [0; 2];
-        getrandom::fill(&mut bytes)
-            .map_err(|error| io::Error::other(format!("cannot get random bytes: {error}")))?;
-        let drawn = u16::from_le_bytes(bytes).checked_rem(below).map(|port| LEAST + port);
-        let new = drawn.filter(|port| DRAWN.lock().unwrap_or_else(PoisonError::into_inner).insert(*port));
+        let drawn = u16::from_le_bytes(super::os::draw()).checked_rem(below).map(|port| LEAST + port);
+        let new = drawn.filter(|port| DRAWN.lock().insert(*port));
         if let Some(listener) = new.and_then(|port| TcpListener::bind((ip, port)).ok()) {
             return Ok(listener);
         }

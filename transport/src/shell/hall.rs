@@ -1,8 +1,9 @@
 //! Where [`Strangers`] wait while they prove who they are: each in a place that another one may get.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::strangers::{Source, Strangers, Ticket};
@@ -31,17 +32,12 @@ impl Hall {
     #[must_use]
     pub fn enter(&self, source: Source) -> (Place, bool) {
         let (keep, kept) = oneshot::channel();
-        let mut inside = self.inside();
+        let mut inside = self.0.lock();
         let (ticket, victim) = inside.strangers.enter(source);
         inside.kept.insert(ticket, keep);
         let victim = victim.and_then(|victim| inside.kept.remove(&victim));
         drop(inside);
         (Place { hall: self.clone(), ticket, kept }, victim.is_some())
-    }
-
-    fn inside(&self) -> MutexGuard<'_, Inside> {
-        // What it guards is whole between any two statements.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -54,7 +50,7 @@ impl Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        let mut inside = self.hall.inside();
+        let mut inside = self.hall.0.lock();
         inside.strangers.leave(self.ticket);
         inside.kept.remove(&self.ticket);
     }
@@ -72,7 +68,7 @@ mod tests {
         let (newest, pushed) = hall.enter(Source::Local);
         assert!(pushed);
         places[0].lost().await;
-        assert_eq!(hall.inside().kept.len(), HANDSHAKES_MAX);
+        assert_eq!(hall.0.lock().kept.len(), HANDSHAKES_MAX);
         places.truncate(2);
         assert!(!hall.enter(Source::Local).1, "there is room again");
         tokio::select! {
@@ -81,6 +77,6 @@ mod tests {
             () = std::future::ready(()) => {}
         }
         drop((newest, places));
-        assert!(hall.inside().kept.is_empty());
+        assert!(hall.0.lock().kept.is_empty());
     }
 }
