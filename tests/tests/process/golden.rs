@@ -145,18 +145,18 @@ fn a_golden_catalogue_is_read() {
 }
 
 #[test]
-fn a_new_kind_of_record_waits_for_pool_upgrade() {
+fn the_first_server_enables_the_features_of_0_4_and_pool_upgrade_the_newer_ones() {
     let (mut cluster, dir) = opened("pool-2");
-    let (origin, settings) = (dir.join("origin"), cluster.data().join("pool/pool.toml"));
-    let before = std::fs::read(&settings).unwrap();
+    let origin = dir.join("origin");
     cluster.up();
+    assert!(cluster.data().join("pool/length").is_dir());
     std::fs::write(&origin, [7; 4096]).unwrap();
     cluster.csnap(&["volume", "create", "v", "--origin", path(&origin)]);
-    assert!(cluster.refused(1, &["volume", "readopt", "v"]).contains("\"readopt\"; run csnap pool upgrade"));
-    assert!(std::fs::read(&settings).unwrap() == before, "the last release can still open the pool");
-    assert_eq!(json(&cluster, &["pool", "upgrade"])["enabled"].as_array().unwrap().len(), 10);
-    assert!(cluster.data().join("pool/length").is_dir());
     cluster.csnap(&["volume", "readopt", "v"]);
+    assert_eq!(
+        json(&cluster, &["pool", "upgrade"])["enabled"],
+        serde_json::json!(["guest-protection", "staging"])
+    );
     assert!(cluster.csnap(&["pool", "upgrade"]).contains("already"));
 }
 

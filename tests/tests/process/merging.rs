@@ -104,28 +104,6 @@ fn files_depend_on_the_snapshots_that_exist_and_salvage_stays_exact() {
 }
 
 #[test]
-fn a_volume_that_has_aged_without_the_feature_is_merged_after_pool_upgrade() {
-    let mut cluster = Cluster::start(1);
-    cluster.down();
-    let settings = cluster.data().join("pool/pool.toml");
-    std::fs::write(&settings, std::fs::read_to_string(&settings).unwrap().replace(", \"merged-layers\"", ""))
-        .unwrap();
-    cluster.up();
-    let mut guest = Guest::start(&cluster, 1);
-    for hour in 0..40 {
-        guest.live(&cluster, hour);
-        delete(&cluster, hour);
-    }
-    assert_eq!((layers(&cluster).len(), backlog(&cluster)), (40, 39));
-    assert!(cluster.csnap(&["metrics"]).contains("csnap_volume_unmerged_layers{volume=\"v\"} 39"));
-    assert!(cluster.csnap(&["du"]).contains("LAYERS TO MERGE"));
-    assert!(health(&cluster).contains(&format!("run csnap --dir {} pool upgrade", cluster.data().display())));
-    cluster.csnap(&["pool", "upgrade"]);
-    wait_until("only the open layer is left", || layers(&cluster).len() == 1);
-    guest.check();
-}
-
-#[test]
 fn a_damaged_layer_is_left_as_it_is_and_the_others_are_merged() {
     let cluster = Cluster::start(1);
     let mut guest = Guest::start(&cluster, 1);
@@ -138,6 +116,9 @@ fn a_damaged_layer_is_left_as_it_is_and_the_others_are_merged() {
     (0..4).for_each(|hour| delete(&cluster, hour));
     wait_until("the sound layers are merged", || layers(&cluster).len() == 2);
     assert!(health(&cluster).contains("the block at byte 0 fails its checksum"));
+    assert_eq!(backlog(&cluster), 1);
+    assert!(cluster.csnap(&["metrics"]).contains("csnap_volume_unmerged_layers{volume=\"v\"} 1"));
+    assert!(cluster.csnap(&["du"]).contains("LAYERS TO MERGE"));
     assert_eq!(guest.disk.read(0, BLOCK), Err(5));
     file.write_all_at(&guest.image[..1], 0).unwrap();
     guest.check();
