@@ -115,8 +115,15 @@ async fn run_agent(listener: UnixListener, server: std::net::SocketAddr, script:
             let mut stream = stream;
             let mut decoder = FrameDecoder::default();
             let frame = next::<ToAgent>(&mut stream, &mut decoder).await?;
-            // It hangs up at other messages, as an agent does that predates authentication.
-            matches!(frame.message, ToAgent::NeedServer { .. }).then_some(())?;
+            if frame.message == ToAgent::ServerAccess {
+                let message = FromAgent::ServerAccess { tls: None, unused: false };
+                return csnap_transport::frames::send(
+                    &mut stream,
+                    &Frame { id: frame.id, term: Term(0), message },
+                )
+                .await
+                .ok();
+            }
             let socket = TcpStream::connect(server).await.expect("the server listens");
             let term = Term(script.term.load(Ordering::SeqCst));
             let message = FromAgent::Connected { node: name("n1"), term };
@@ -171,7 +178,7 @@ async fn serve(stream: TcpStream, script: Arc<Script>) -> Option<()> {
         let (id, message) = tokio::select! {
             frame = next::<ToServer>(&mut reader, &mut decoder) => {
                 let frame = frame?;
-                let identifies = matches!(frame.message, ToServer::Identify(_));
+                let identifies = matches!(frame.message, ToServer::Identify(_) | ToServer::Operate { sequence: Sequence(0), .. });
                 let fewer = |left: u64| left.checked_sub(1);
                 if !identifies && script.breaks.fetch_update(Ordering::SeqCst, Ordering::SeqCst, fewer).is_ok() {
                     script.term.fetch_add(1, Ordering::SeqCst);
@@ -252,6 +259,8 @@ fn answer(script: &Script, frame: &Frame<ToServer>) -> Option<FromServer> {
         ToServer::Claim(..) | ToServer::Unclaim(_) | ToServer::Reclaim(_) => {
             unreachable!("there is one writer")
         }
+        // These only set a connection up, and no client waits for their answers.
+        ToServer::Operate { sequence: Sequence(0), .. } => return None,
         ToServer::Operate { sequence, .. } => {
             let is_deaf = script.deaf.load(Ordering::SeqCst);
             script.operated.lock().expect("no panic").push(*sequence);

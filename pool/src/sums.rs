@@ -314,11 +314,15 @@ mod tests {
         })
         .expect("the disk is well");
         assert!(disk.operations() < 30, "{} operations", disk.operations());
-        let (page, within) = csnap_proto::sums::place_of(block);
-        let sum = disk
-            .peek_at(&LAYER.sums_path(), page * PAGE_BYTES as u64 + within as u64, 4)
-            .expect("it has sums");
-        assert_eq!(sum[..], Summer::of_layer(LAYER).sum(block, &data).to_le_bytes());
+        let read = |at, into: &mut [u8]| {
+            let found = disk.peek_at(&LAYER.sums_path(), at, into.len()).ok_or("it has no checksums")?;
+            into[..found.len()].copy_from_slice(&found);
+            Ok::<_, &str>(())
+        };
+        let (summer, other) = (Summer::of_layer(LAYER), [8; BLOCK_BYTES]);
+        let verdict = |data| summer.judge(block, &summer.sums(block, data), read);
+        assert!(matches!(verdict(&data), Ok(csnap_proto::sums::Verdict::Sound)));
+        assert!(matches!(verdict(&other), Ok(csnap_proto::sums::Verdict::Damaged(found)) if found == block));
     }
 
     #[test]
