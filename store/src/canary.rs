@@ -12,8 +12,6 @@ pub enum Flaw {
     SkipOverlay,
     /// Write a checkpoint, which frees journal space, for entries that the data files do not have yet.
     FreeBeforeSync,
-    /// Let a new disk keep its predecessor's id, and so its vote. The simulation breaks this rule when it chooses the id.
-    VoteWhenIncomplete,
     /// Store the applied index as the commit index.
     StaleCommit,
     /// Take a zeroed sector of checksums for that of a hole.

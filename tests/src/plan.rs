@@ -31,6 +31,8 @@ pub struct Canaries {
     pub careless_register: bool,
     /// Whoever makes a clone flat does not sync what it puts on its head.
     pub flat_without_sync: bool,
+    /// A new disk keeps the replica id of its predecessor, and so its vote.
+    pub keep_replica_id: bool,
     /// Of the client's file I/O.
     pub files: Option<csnap_client::files::Canary>,
     /// Whoever sends what changed leaves the last range out.

@@ -156,7 +156,7 @@ impl StoreProc {
 
     fn open(&mut self, sim: &mut Sim) {
         let storage = sim.disks[sim.store_disk(self.seat)].storage(SimNode(self.id.0.into()));
-        let keeps_id = csnap_store::canary::FLAW.get() == Some(csnap_store::canary::Flaw::VoteWhenIncomplete);
+        let keeps_id = sim.plan.canaries.keep_replica_id;
         let (new_id, sizes) =
             (if keeps_id { self.seat as u64 + 1 } else { sim.rng.next_u64().max(1) }, sim.plan.stores.sizes);
         let node = node_name(self.host);

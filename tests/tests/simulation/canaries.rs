@@ -148,13 +148,16 @@ fn canary_hand_a_volume_over_before_the_fence_is_confirmed() {
 #[test]
 fn canary_touch_a_volume_with_an_older_osd_map() {
     let canaries = Canaries { files: Some(csnap_client::files::Canary::IgnoreFences), ..Canaries::default() };
-    is_caught(1, "ignore fences", &canaries, fencing);
+    is_caught(3, "ignore fences", &canaries, fencing);
 }
 
 #[test]
 fn canary_say_during_reads() {
-    is_caught(106, "say during reads", &client(ClientCanary::SayDuringReads), |plan| {
-        thin(slow_reads(busy(plan, &[], 1_000_000)))
+    is_caught(1, "say during reads", &client(ClientCanary::SayDuringReads), |plan| {
+        // A chunk's old place must be freed while a read is on its way there.
+        let mut plan = thin(busy(plan, &[], 1_000_000));
+        (plan.slow.head_read, plan.work.depth, plan.work.operate_every) = (500_000, 16, 100_000);
+        plan
     });
 }
 
@@ -188,7 +191,7 @@ fn canary_make_a_clone_flat_without_a_sync() {
 
 #[test]
 fn canary_keep_unique_bits_over_growth() {
-    is_caught(17, "keep unique bits over growth", &client(ClientCanary::KeepUniqueOverGrowth), |plan| {
+    is_caught(1, "keep unique bits over growth", &client(ClientCanary::KeepUniqueOverGrowth), |plan| {
         let mut plan = busy(plan, &[], 1_000_000);
         (plan.work.resize, plan.work.create_every) = (0.05, 2_000_000);
         plan
@@ -204,14 +207,14 @@ fn canary_claim_without_a_recall() {
 
 #[test]
 fn canary_skip_the_reclaim() {
-    is_caught(2, "skip the reclaim", &core(CoreCanary::SkipReclaim), |plan| {
+    is_caught(4, "skip the reclaim", &core(CoreCanary::SkipReclaim), |plan| {
         multi(thin(slow_writes(busy(plan, &[Fault::KillServer], 1_000_000))))
     });
 }
 
 #[test]
 fn canary_resumed_counts_as_drained() {
-    is_caught(9, "who was resumed counts as drained", &core(CoreCanary::ResumedCountsAsDrained), |plan| {
+    is_caught(7, "who was resumed counts as drained", &core(CoreCanary::ResumedCountsAsDrained), |plan| {
         slow_syncs(multi(busy(plan, &[], 1_000_000)))
     });
 }
@@ -265,7 +268,7 @@ fn canary_act_without_the_gate() {
 
 #[test]
 fn canary_gate_read_before_the_sync() {
-    is_caught(3, "gate read before the sync", &term(TermCanary::GateBeforeSync), |plan| {
+    is_caught(1, "gate read before the sync", &term(TermCanary::GateBeforeSync), |plan| {
         busy(plan, &[Fault::HitService, Fault::PauseNode], 2_000_000)
     });
 }
@@ -275,7 +278,7 @@ fn canary_look_for_the_seal_before_closing_the_gate() {
     // One server before it seals, while another is between its two looks.
     let before_the_seal = Spot::At(OperationKind::Stat, "/journal-0");
     let at_the_gate = Spot::At(OperationKind::Open, "/gate");
-    is_caught(7, "look for the Seal before closing the gate", &term(TermCanary::SealBeforeGate), |plan| {
+    is_caught(11, "look for the Seal before closing the gate", &term(TermCanary::SealBeforeGate), |plan| {
         let plan = busy(plan, &[Fault::FreezeTakeover, Fault::SlowDisk], 1_000_000);
         Plan { freeze: Some((before_the_seal, at_the_gate)), ..plan }
     });
@@ -307,7 +310,7 @@ fn canary_start_the_walk_anywhere() {
 
 #[test]
 fn canary_confirm_a_create_without_draining_anew() {
-    is_caught(18, "confirm a create without draining anew", &core(CoreCanary::NotDrainedAnew), |plan| {
+    is_caught(19, "confirm a create without draining anew", &core(CoreCanary::NotDrainedAnew), |plan| {
         slow_writes(busy(plan, &[Fault::KillServer, Fault::Cut, Fault::Cut], 300_000))
     });
 }
@@ -328,7 +331,7 @@ fn canary_copy_out_after_the_overwrite() {
 
 #[test]
 fn canary_believe_an_old_copy() {
-    is_caught(3, "believe an old copy", &core(CoreCanary::BelieveOldCopy), |plan| {
+    is_caught(1, "believe an old copy", &core(CoreCanary::BelieveOldCopy), |plan| {
         // One node, since a copy does not outlive its server; few snapshots at a time, so that the youngest one is often deleted.
         let mut plan = busy(Plan { nodes: 1, ..plan }, &[Fault::SlowDisk], 300_000);
         plan.work.volumes.truncate(1);
@@ -408,7 +411,7 @@ fn canary_grant_what_a_reader_has_locked() {
 
 #[test]
 fn canary_grant_before_locks_are_uploaded() {
-    is_caught(10, "grant before locks are uploaded", &core(CoreCanary::SkipUpload), |plan| {
+    is_caught(9, "grant before locks are uploaded", &core(CoreCanary::SkipUpload), |plan| {
         locking_reads(busy(plan, &[Fault::KillServer, Fault::Partition, Fault::Cut], 300_000))
     });
 }
@@ -490,7 +493,7 @@ fn canary_share_an_earlier_sync() {
 
 #[test]
 fn canary_remove_a_merged_layer_before_the_recall() {
-    is_caught(1, "remove before the recall", &core(CoreCanary::RemoveBeforeRecall), |plan| {
+    is_caught(5, "remove before the recall", &core(CoreCanary::RemoveBeforeRecall), |plan| {
         slow_reads(busy(plan, &[], 1).merging())
     });
 }

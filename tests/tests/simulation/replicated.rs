@@ -122,7 +122,7 @@ fn canary_free_journal_space_before_the_main_store_is_synced() {
 fn canary_vote_of_an_incomplete_replica() {
     // The others would otherwise take it for a restored replica.
     is_caught(128, &[Isolate, LoseDisk], |plan| {
-        flawed(Flaw::VoteWhenIncomplete)(plan);
+        plan.canaries.keep_replica_id = true;
         flawed(Flaw::TrustRestored)(plan);
     });
 }
