@@ -99,7 +99,8 @@ impl Container {
         let arguments =
             (["convert", "-n", "--target-is-zero", "-W", "-m", "16"], ["--target-image-opts", TARGET]);
         let convert = self.run_with_output(&arguments.0, &arguments.1, OwnedFd::from(theirs).into());
-        let (converted, ()) = tokio::join!(convert, target::serve(volume.clone(), ours));
+        let (converted, written) = tokio::join!(convert, target::serve(volume.clone(), ours));
+        written.context("writing the volume")?;
         self.stdout(converted?)?;
         volume.sync().await.context("writing the volume")
     }

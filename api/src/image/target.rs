@@ -1,6 +1,6 @@
 //! The new volume of an import, as an NBD export for qemu-img to write.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use csnap_client::{RequestError, Volume};
@@ -12,18 +12,20 @@ use csnap_nbd_export::{
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 
-/// Serves `volume` under every export name, until the client disconnects. The volume stays attached.
-pub(super) async fn serve(volume: Arc<Volume>, stream: UnixStream) {
-    let (_never, stopped) = watch::channel(None);
-    serve_one(stream, &Target(volume), stopped).await;
+/// Serves `volume` under every export name, until the client disconnects. The volume stays attached. Returns the volume's first failure.
+pub(super) async fn serve(volume: Arc<Volume>, stream: UnixStream) -> Result<(), RequestError> {
+    let ((_never, stopped), target) = (watch::channel(None), Target(volume, Arc::default()));
+    serve_one(stream, &target, stopped).await;
+    target.1.get().cloned().map_or(Ok(()), Err)
 }
 
-struct Target(Arc<Volume>);
+#[derive(Clone)]
+struct Target(Arc<Volume>, Arc<OnceLock<RequestError>>);
 
-fn failed(error: RequestError) -> ExportError {
-    let kind =
-        if error.errno() == csnap_client::ErrnoClass::NoSpace { ErrorKind::NoSpace } else { ErrorKind::Io };
-    ExportError::new(kind, error.to_string())
+impl Target {
+    fn failed(&self, error: RequestError) -> ExportError {
+        ExportError::new(ErrorKind::Io, self.1.get_or_init(|| error).to_string())
+    }
 }
 
 impl Exports for Target {
@@ -51,7 +53,7 @@ impl Exports for Target {
     }
 
     async fn open(&self, name: &str) -> Result<(ExportInfo, Arc<Self>), OpenError> {
-        Ok((self.info(name).await?, Arc::new(Self(self.0.clone()))))
+        Ok((self.info(name).await?, Arc::new(self.clone())))
     }
 
     async fn release(&self, _: Arc<Self>) {}
@@ -63,23 +65,23 @@ impl Export for Target {
     }
 
     async fn read(&self, offset: u64, len: usize) -> Result<Bytes, ExportError> {
-        self.0.read(offset, len).await.map_err(failed)
+        self.0.read(offset, len).await.map_err(|error| self.failed(error))
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<(), ExportError> {
-        self.0.write(offset, data, false).await.map_err(failed)
+        self.0.write(offset, data, false).await.map_err(|error| self.failed(error))
     }
 
     async fn flush(&self) -> Result<(), ExportError> {
-        self.0.flush().await.map_err(failed)
+        self.0.flush().await.map_err(|error| self.failed(error))
     }
 
     async fn trim(&self, offset: u64, len: u64) -> Result<(), ExportError> {
-        self.0.trim(offset, len, false).await.map_err(failed)
+        self.0.trim(offset, len, false).await.map_err(|error| self.failed(error))
     }
 
     async fn write_zeroes(&self, offset: u64, len: u64, how: Zeroing) -> Result<(), ExportError> {
-        self.0.write_zeroes(offset, len, false, how.may_punch).await.map_err(failed)
+        self.0.write_zeroes(offset, len, false, how.may_punch).await.map_err(|error| self.failed(error))
     }
 
     async fn block_status(&self, _: u64, len: u64, _: usize) -> Result<Vec<BlockExtent>, ExportError> {

@@ -215,10 +215,14 @@ impl Desk {
     pub(crate) fn say(&mut self, conn: ConnId, message: ToServer) -> RequestId {
         self.last_request += 1;
         let id = RequestId(self.last_request);
-        self.give(Input::Frame {
-            conn,
-            frame: Frame { id, term: csnap_proto::message::merge::FOLLOWS_MERGES, message },
-        });
+        // The terms are those that the real clients send.
+        let term = match &message {
+            ToServer::Identify(it) if !matches!(it.attach, Attach::Operator | Attach::Lender(_)) => {
+                csnap_proto::message::merge::FOLLOWS_MERGES
+            }
+            _ => Term(0),
+        };
+        self.give(Input::Frame { conn, frame: Frame { id, term, message } });
         id
     }
 

@@ -358,3 +358,14 @@ fn qemu_and_csnap_keep_each_other_off_an_image() {
     bench.cluster.csnap(&["volume", "delete", "v"]);
     wait_until("the server has let it go", can_write);
 }
+
+#[test]
+fn an_image_that_does_not_fit_blames_the_pool_and_leaves_no_volume() {
+    let bench = Bench { cluster: Cluster::start_on_disk(1, 64 << 20), disk: noise(1, 80 << 20) };
+    std::fs::write(bench.file("disk.raw"), &bench.disk).unwrap();
+    bench.sh("qemu-img convert -f raw -O qcow2 disk.raw disk.qcow2").unwrap();
+    for image in ["disk.raw", "disk.qcow2"] {
+        let said = bench.try_import(&format!("create --json --from {image}"), &bench.disk).unwrap_err();
+        assert!(said.contains("\"no_space\"") && !said.contains("cannot read"), "{image}: {said}");
+    }
+}

@@ -165,8 +165,10 @@ impl Access {
             return false;
         }
         let reason = match (connection.peer.is_some(), &frame.message) {
+            // An operator and a lender read no data, and so name no release.
             (false, ToServer::Identify(identify))
-                if identify.attach != Attach::Operator && frame.term < FOLLOWS_MERGES =>
+                if !matches!(identify.attach, Attach::Operator | Attach::Lender(_))
+                    && frame.term < FOLLOWS_MERGES =>
             {
                 // A refusal would fail the guest's requests. Without one, the guest waits until its exporter is upgraded.
                 turn.disconnect(conn, Some(CloseReason::TooOld));
