@@ -30,6 +30,7 @@ use csnap_proto::Name;
 use csnap_storage::replicated::protocol::{FileId, Reply, Request, SessionId};
 
 use self::applying::{Applying, Checkpointed};
+pub use self::consensus::RaftMessage;
 use self::consensus::{Consensus, Decisions, describe_group_change, is_listening_first};
 use self::repair::{Repair, copy_again, copy_journal_again, drop_overtaken_resync};
 use self::serving::{Read, Reader, Serving, list_files};

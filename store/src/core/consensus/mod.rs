@@ -14,6 +14,7 @@ mod log;
 mod pair;
 mod space;
 mod view;
+mod wire;
 mod work;
 mod writer;
 
@@ -29,6 +30,7 @@ use self::log::Log;
 pub(super) use self::log::cost;
 pub(super) use self::space::{RESERVE_SEGMENTS, space_of};
 pub(super) use self::view::describe_group_change;
+pub use self::wire::RaftMessage;
 pub(super) use self::work::work_of;
 pub(super) use self::writer::WINDOW_SEGMENTS;
 use self::writer::Writer;
