@@ -4,6 +4,7 @@
 //! service of it is started), and in `CSNAP_BIN` a csnap that was built with `--features etcd`. Members listen on the
 //! loopback address, on free ports, and go however the test ends. Times are printed, never asserted.
 
+#![cfg(feature = "etcd")]
 #![allow(clippy::disallowed_methods, reason = "real processes take real time")]
 #![allow(clippy::cast_possible_truncation, reason = "patterns and sizes of tests are what they are")]
 

@@ -1,10 +1,7 @@
 //! Real NBD clients, as witnesses that we speak NBD and not a dialect of our own.
 
-use std::path::Path;
-use std::process::{Command, Output};
-
 use super::cluster::Cluster;
-use super::programs::{must, outcome, path, run};
+use super::programs::{must, path, run};
 
 #[test]
 fn nbdinfo_sees_volumes_and_snapshots() {

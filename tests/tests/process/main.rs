@@ -16,6 +16,7 @@ mod backup_routine;
 mod causes;
 mod certificates;
 mod clients;
+#[allow(dead_code, reason = "shared with the main process tests")]
 mod cluster;
 mod compaction;
 mod consent;
@@ -30,6 +31,7 @@ mod freeze_hook;
 mod frontend;
 mod full;
 mod golden;
+#[allow(dead_code, reason = "shared with the main process tests")]
 mod guest;
 mod handover;
 mod hang;
@@ -101,4 +103,5 @@ mod user;
 mod vhost;
 mod volumes;
 mod web;
+#[allow(dead_code, reason = "shared with the main process tests")]
 mod writer;
