@@ -6,9 +6,8 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
 use bytes::BytesMut;
-use csnap_proto::message::operate::RefusalKind;
-use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
-use csnap_proto::{Frame, FrameDecoder, InstanceId, RequestId, Secret, SessionId, Term, frame};
+use csnap_proto::message::volume::{Attach, Identify, ToServer};
+use csnap_proto::{Frame, InstanceId, RequestId, Secret, SessionId, Term, frame};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::cluster::{Cluster, binary, wait_until};
@@ -188,17 +187,8 @@ fn a_server_refuses_a_connection_that_has_not_authenticated() {
         );
         let mut server = TcpStream::connect(cluster.server_address()).unwrap();
         server.write_all(&bytes).unwrap();
-        let (mut decoder, mut byte) = (FrameDecoder::default(), [0]);
-        let answer = loop {
-            server.read_exact(&mut byte).unwrap();
-            decoder.buffer().extend_from_slice(&byte);
-            if let Some(frame) = decoder.next::<FromServer>().unwrap() {
-                break frame.message;
-            }
-        };
-        assert!(
-            matches!(&answer, FromServer::Refused(refusal) if refusal.kind == RefusalKind::Denied),
-            "{answer:?}"
-        );
+        assert_eq!(server.read(&mut [0]).unwrap_or(0), 0, "it closes the connection without a word");
     }
+    let log = || std::fs::read_to_string(cluster.data().join("n1/log")).unwrap();
+    wait_until("the log says why", || log().contains("it sent no credentials"));
 }

@@ -15,6 +15,7 @@ use csnap_proto::limits::{IMPORT_BYTES_MAX, INTRODUCTION_BYTES_MAX};
 use csnap_proto::message::local::ToAgent;
 use csnap_proto::message::lock::ToLockd;
 use csnap_proto::message::volume::ToServer;
+use csnap_transport::handshake::{Credentials, PoolSecret, SECRET_FILE, greet};
 
 use super::cluster::{Cluster, binary, is_alive, wait_until};
 use super::nbd::{Nbd, WRITE};
@@ -274,6 +275,18 @@ fn hold(service: &Service, begin: impl Fn(&mut Peer) -> std::io::Result<()>) {
     assert!(at_once, "{} has them all at once", service.name);
 }
 
+/// Proves to a server that this peer knows the pool's secret.
+fn authenticate(peer: &Peer, secret: &[u8]) -> std::io::Result<()> {
+    let Peer::Tcp(stream) = peer else { unreachable!("a server listens on TCP") };
+    stream.set_nonblocking(true)?;
+    let proved = csnap_transport::runtime::new()?.block_on(async {
+        let greeted = greet(tokio::net::TcpStream::from_std(stream.try_clone()?)?).await?;
+        greeted.prove(&Credentials::Secret(PoolSecret::new(secret)), None).await.map(drop)
+    });
+    stream.set_nonblocking(false)?;
+    proved.map_err(std::io::Error::other)
+}
+
 /// The services of a node, and of the only lockd.
 fn services(cluster: &Cluster) -> [Service; 5] {
     let (node, lockd) = (cluster.data().join("n1/log"), cluster.data().join("lockd1/log"));
@@ -359,7 +372,11 @@ fn what_half_frames_make_a_daemon_hold_is_bounded() {
     guest.take_stall();
 
     let before = server.forget_peak();
-    hold(&at_server, send(half_a_frame::<ToServer>(INTRODUCTION_BYTES_MAX - HEADER_BYTES)));
+    let secret = std::fs::read(cluster.data().join("pool").join(SECRET_FILE)).expect("a secret");
+    hold(&at_server, |peer| {
+        authenticate(peer, &secret)?;
+        peer.write_all(&half_a_frame::<ToServer>(INTRODUCTION_BYTES_MAX - HEADER_BYTES))
+    });
     server.assert_bounded("half frames", before, 2 * INTRODUCTION_BYTES_MAX);
 
     let before = agent.forget_peak();
