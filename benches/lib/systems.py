@@ -282,7 +282,9 @@ class Csnap(System):
     def revert(self, name):
         """Back to before the volume's only snapshot was made."""
         self.settle()
-        self.csnap("snapshot", "rollback", "--force", f"{self.top}@{name}")
+        # A baseline of release 0.4 needs no consent, and lacks the option.
+        force = ["--force"] if "--force" in self.csnap("snapshot", "rollback", "--help") else []
+        self.csnap("snapshot", "rollback", *force, f"{self.top}@{name}")
         rows = json.loads(self.csnap("--json", "snapshot", "list", self.top))
         self.drop_snapshot(*(row["snapshot"] for row in reversed(rows)))
 
