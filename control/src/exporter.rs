@@ -23,7 +23,7 @@ const PART_BYTES_MAX: usize = 64 << 20;
 /// The first message on a connection.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// → [`ExporterStats`](ExporterStats).
+    /// → [`ExporterStats`].
     Stats,
     /// See [`longest_waits`].
     LongestWaits,

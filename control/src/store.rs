@@ -53,7 +53,7 @@ pub struct Piece {
     pub index: u64,
 }
 
-/// See [`Report`].
+/// See `Report`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "as they say")]
 pub struct Replica {
@@ -108,7 +108,7 @@ pub enum Order {
     },
     /// Begins a scrub. The replica rewrites its checkpoint, leaves its journal so far behind, and lists the files.
     Files,
-    /// As [`Body::Fetch`], for the checksums alone. The replica repairs the damage that it finds.
+    /// As `Body::Fetch`, for the checksums alone. The replica repairs the damage that it finds.
     Sums {
         file: FileId,
         bytes: Range<u64>,
@@ -137,7 +137,7 @@ pub enum Response {
     Files(Vec<(FileId, String, u64)>),
     /// The piece has no runs. The checksums are by offset, without the blocks of zeros.
     Sums(Piece, Vec<(u64, u32)>),
-    /// With the [pool](crate::state::State::pool).
+    /// With the id of the pool.
     Condition(Condition, Option<u64>),
     /// The size of the regions in which the replica has data.
     DataBytes(u64),

@@ -21,7 +21,7 @@ pub mod origin;
 pub mod shell;
 pub mod work;
 
-#[cfg(feature = "shell")]
-use csnap_pool::instant;
 pub use csnap_pool::{arena, check, extents, pages, replay, salvage, state, term};
-use csnap_pool::{catalogue, shelf, sidefile, sums};
+#[cfg(feature = "shell")]
+use csnap_pool::{catalogue, instant};
+use csnap_pool::{shelf, sidefile, sums};

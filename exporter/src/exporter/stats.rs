@@ -1,6 +1,6 @@
 //! The exporter's counters, by export. They outlive a detach, so that a short job shows in the next scrape.
 //!
-//! The exporter hears of no rename and no delete. A reader of the counters looks the exports up, and tells it with [`relabel`].
+//! The exporter hears of no rename and no delete. A reader of the counters looks the exports up, and tells it with [`relabel`](csnap_control::exporter::relabel).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

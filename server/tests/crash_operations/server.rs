@@ -93,7 +93,7 @@ impl Server {
     /// Takes over, as every server begins.
     pub(crate) async fn begin(storage: &SimStorage, term: Term, broken: &Broken) -> Result<Self, Gone> {
         let mut pool = open_pool(storage).await.map_err(|error| Gone::Failed(error.to_string()))?;
-        pool.canaries = broken.term.clone();
+        pool.canaries = broken.term;
         // Every other one keeps all of the map in pages.
         let paged = MapMemory { cache_bytes: 4 << 10, whole_bytes_max: 0 };
         let memory = if term.0 % 2 == 1 { paged } else { MapMemory::default() };

@@ -76,7 +76,7 @@ impl Access {
         ))
     }
 
-    /// Refuses any writer but the lender, and the lender too while the rollback is about to begin. [`Self::check_restored`]
+    /// Refuses any writer but the lender, and the lender too while the rollback is about to begin. `check_restored`
     /// takes over during the rollback.
     pub(super) fn check_not_suspended(&self, turn: &Turn, of: &Volume, identify: &Identify) -> Outcome<()> {
         let takes_back = matches!(identify.attach, Attach::Lent(_));
