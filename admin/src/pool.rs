@@ -128,7 +128,7 @@ pub fn expect_location(path: &Path) -> anyhow::Result<()> {
     );
     ensure!(
         !is_replica(path) || directory::exists(&path.join(names::HEADS)),
-        "{} is the replica of a store that runs, has crashed, or has writes that no leader confirmed; it can be read once that store has stopped on SIGTERM beside a leader, or after csnap store recover",
+        "{} is the replica of a store that runs, has crashed, or stopped under writes; start the stores and pass --pool replicated://ADDRESS, or, if the other replicas are lost, first run csnap store recover",
         path.display()
     );
     check_address(path)

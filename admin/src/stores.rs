@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use super::hosts::Hosts;
 use super::lockds;
 use crate::error::{fail, one_line};
+use csnap_storage::replicated::frame::VERSION_NEWEST;
 
 /// A store that takes longer to say how it is counts as away.
 const SHOW_WITHIN: Duration = Duration::from_secs(1);
@@ -108,6 +109,16 @@ impl Stores {
 
     pub async fn all_answer(&self) -> bool {
         join_all(self.0.iter().copied().map(show)).await.iter().all(Result::is_ok)
+    }
+
+    /// Each member that may lack the features of this release, with the reason.
+    pub async fn outdated(&self) -> anyhow::Result<Vec<String>> {
+        let view = self.survey().await.0.map_err(anyhow::Error::msg)?;
+        let why = async |MemberView { node, address, .. }: MemberView| match Line::to(address).await {
+            Ok(Line(_, writer)) => (writer.version < VERSION_NEWEST).then(|| format!("the store of {node}")),
+            Err(_) => Some(format!("perhaps the store of {node} (it does not answer; start or remove it)")),
+        };
+        Ok(join_all(view.members.into_iter().map(why)).await.into_iter().flatten().collect())
     }
 
     pub async fn all_listen(&self) -> bool {

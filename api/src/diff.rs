@@ -4,10 +4,14 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use anyhow::ensure;
+use csnap_admin::pool;
 use csnap_client::{Changed, Diff, Volume};
+use csnap_pool::term::Pool;
 use csnap_proto::message::operate::{OperatorReply, VolumeInfo};
 use csnap_proto::message::volume::Head;
-use csnap_proto::{Epoch, Name, RequestToken, Target};
+use csnap_proto::notes::whole_chunks;
+use csnap_proto::{ChunkRange, Epoch, Feature, Layer, Name, RequestToken, Target};
+use csnap_storage::{Access, Storage, StorageError};
 
 use crate::cluster::Cluster;
 use crate::error::{Result, unless_missing};
@@ -21,7 +25,7 @@ pub struct Changes {
     pub size_bytes: u64,
     /// The written bytes, rounded to whole chunks, and up to 1 MiB after the end of each log. Sorted, disjoint, and within the size.
     pub ranges: Vec<Range<u64>>,
-    /// `false` if the newer side is an attached thin volume, so that writes which its guest has not flushed may be missing.
+    /// `false` if the newer side is an attached thin volume on a file system, so that writes which its guest has not flushed may be missing.
     pub is_complete: bool,
 }
 
@@ -35,7 +39,8 @@ impl Changes {
 
 impl Cluster {
     /// What was written between the snapshot `from` and `to`: a newer snapshot, the volume itself, or a descendant through any number
-    /// of clones. The cost is proportional to the amount of change. For an attached thin volume, unflushed writes may be missing.
+    /// of clones. The cost is proportional to the amount of change. For an attached thin volume on a file system, unflushed writes may be
+    /// missing.
     ///
     /// ```no_run
     /// # async fn run(cluster: csnap::Cluster) -> csnap::Result<()> {
@@ -47,9 +52,14 @@ impl Cluster {
         expect_snapshot(from)?;
         let mut session = self.session().await?;
         let changed = async {
-            let changed = across_clones(&mut session, from, to).await?;
-            let is_complete =
-                to.snapshot.is_some() || !may_have_unflushed(&session.volume(&to.volume).await?);
+            // A note is dropped only after the server has recorded it, so the notes are read first.
+            let unrecorded = if to.snapshot.is_some() {
+                Some(Vec::new())
+            } else {
+                unrecorded(&mut session, &to.volume).await?
+            };
+            let is_complete = unrecorded.is_some();
+            let changed = across_clones(&mut session, from, to).await?.with(unrecorded.unwrap_or_default());
             if !is_complete {
                 self.events.notice(&format!(
                     "{to} is attached, so unflushed writes may be missing from this list; compare with a snapshot for an exact result"
@@ -83,8 +93,26 @@ impl Cluster {
 }
 
 /// The server learns of writes to a thin volume only once they are durable.
-fn may_have_unflushed(volume: &VolumeInfo) -> bool {
-    matches!(volume.head, Head::Thin { .. }) && volume.attached.iter().any(|by| by.snapshot.is_none())
+/// The bytes of a volume that were written, although the server may not know. `None` if only its writer knows them.
+async fn unrecorded(session: &mut Session, name: &Name) -> anyhow::Result<Option<Vec<Range<u64>>>> {
+    let VolumeInfo { id, epoch, chunk, size_bytes, head, attached, .. } = session.volume(name).await?;
+    if !matches!(head, Head::Thin { .. }) || attached.iter().all(|by| by.snapshot.is_some()) {
+        return Ok(Some(Vec::new()));
+    }
+    let path = pool::path_of(&session.agent).await?;
+    if csnap_storage::pool::is_directory(&path) {
+        return Ok(None);
+    }
+    let Pool { storage, toml, .. } = pool::open(&path).await?;
+    if !toml.features.has(Feature::Notes) {
+        return Ok(None);
+    }
+    let notes = match storage.open(&Layer { volume: id, epoch }.path(), Access::Read).await {
+        Err(StorageError::NotFound { .. }) => Vec::new(),
+        file => storage.notes(&file?).await?,
+    };
+    let bytes = |run: ChunkRange| chunk.offset_of(run.first)..chunk.offset_of(run.end());
+    Ok(Some(whole_chunks(&notes, chunk, size_bytes).into_iter().map(bytes).collect()))
 }
 
 /// Within one volume, or from a snapshot to a direct clone of it.

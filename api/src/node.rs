@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::bail;
+use csnap_admin::stores::Stores;
 use csnap_admin::{agents, pool, text};
 use csnap_control::node::PRIORITY_MAX;
 use csnap_proto::message::local::{PRIORITY_AUTO, ToAgent};
@@ -152,7 +153,8 @@ impl Cluster {
 }
 
 async fn upgrade_pool(session: &mut Session) -> anyhow::Result<PoolUpgrade> {
-    let before = pool::open(&pool::path_of(&session.agent).await?).await?.toml.features;
+    let path = pool::path_of(&session.agent).await?;
+    let before = pool::open(&path).await?.toml.features;
     let lacks = |features| !Features::STANDARD.without(features).is_empty();
     let mut older = Vec::new();
     for (node, supports) in agents::supported(&session.agent).await? {
@@ -161,6 +163,9 @@ async fn upgrade_pool(session: &mut Session) -> anyhow::Result<PoolUpgrade> {
         } else if lacks(supports.exporter) {
             older.push(format!("the exporter of {node}"));
         }
+    }
+    if let Some(stores) = Stores::of_pool(&path).filter(|_| !before.has(Feature::Notes)) {
+        older.extend(stores.outdated().await?);
     }
     if lacks(before) && !older.is_empty() {
         bail!(

@@ -208,8 +208,8 @@ pub(crate) enum Command {
     /// List the ranges written between two snapshots, or since a snapshot.
     ///
     /// Prints offsets and lengths in bytes, rounded to whole chunks. Up to 1 MiB after the end of a guest's log
-    /// may be listed too. The cost is proportional to the amount of change. For an attached thin volume the
-    /// list may lack unflushed writes: the command warns of this, and `complete` is false in its JSON.
+    /// may be listed too. The cost is proportional to the amount of change. For an attached thin volume on
+    /// a file system the list may lack unflushed writes: the command warns of this, and `complete` is false in its JSON.
     Diff {
         /// The older snapshot, as VOL@SNAP.
         #[arg(value_parser = value::snapshot)]

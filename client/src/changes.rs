@@ -39,6 +39,14 @@ impl Changed {
         Self { ranges: runs.within(of.size_bytes), of }
     }
 
+    /// The same with further bytes that were written.
+    #[must_use]
+    pub fn with(self, more: Vec<Range<u64>>) -> Self {
+        let mut runs = Runs::default();
+        runs.add(self.ranges.into_iter().map(|(offset, length)| offset..offset + length).chain(more));
+        Self { ranges: runs.within(self.of.size_bytes), of: self.of }
+    }
+
     /// Checks that the older snapshot is the one that is attached so.
     ///
     /// # Errors

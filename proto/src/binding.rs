@@ -182,9 +182,9 @@ impl Binding {
         true
     }
 
-    /// The node has rebooted under a remote guest. `was_flushed` says that the disk was released in good order before.
-    pub fn on_reboot(&mut self, was_flushed: bool) {
-        if self.is_active() && self.disk.1.is_none() && !was_flushed {
+    /// The node has rebooted under a remote guest. `was_durable` says that all its answered writes were durable.
+    pub fn on_reboot(&mut self, was_durable: bool) {
+        if self.is_active() && self.disk.1.is_none() && !was_durable {
             self.void(Void::Rebooted);
         }
     }

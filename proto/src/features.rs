@@ -41,6 +41,9 @@ pub enum Feature {
     GuestProtection = 11,
     /// Servers undo an interrupted receive, and clients wait while a receiver makes way for them.
     Staging = 12,
+    /// In a replicated pool and on RADOS, a first write carries a note, which the server records if the writer is fenced. The stores know
+    /// notes and batches of writes.
+    Notes = 13,
 }
 
 impl Feature {

@@ -36,6 +36,7 @@ pub mod frame;
 pub mod ids;
 pub mod limits;
 pub mod message;
+pub mod notes;
 pub mod quantity;
 pub mod redo;
 pub mod sums;

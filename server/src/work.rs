@@ -20,6 +20,7 @@ use crate::arena::arena_path;
 use crate::bury::{Pace, bury};
 use crate::check::lock_gate;
 use crate::copy::{Failure, Files, copy_out, head_path, move_versions};
+use crate::core::LayerNotes;
 use crate::core::canary::{Broken, Canary};
 use crate::core::{CopyError, Input, Output, Piece, Task, TaskDone, run_of};
 use crate::extents::Extents;
@@ -406,9 +407,10 @@ impl<S: Storage> Workbench<S> {
             Task::Probe { id, step } => coherence::perform(&self.storage, id, step).await,
             Task::MeasureFree => self.storage.free_bytes().await.map(|bytes| TaskDone::Free { bytes }),
             Task::FindHoles { among } => self.find_holes(among).await.map(TaskDone::Holes),
-            Task::Fence { runs, fate, layers } => {
-                self.fence(runs, fate, layers).await.map(|()| TaskDone::Done)
+            Task::Fence { runs, fate, layers, noted } => {
+                self.fence(runs, fate, layers, noted).await.map(TaskDone::Fenced)
             }
+            Task::DropNotes(notes) => self.drop_notes(notes).await.map(|()| TaskDone::Done),
             Task::PowerOff { .. } => {
                 Ok(TaskDone::Failed(Refusal::new(RefusalKind::Invalid, "no fence agent is configured")))
             }
@@ -416,19 +418,46 @@ impl<S: Storage> Workbench<S> {
         done.unwrap_or_else(|error| TaskDone::Failed(refusal(&error)))
     }
 
-    async fn fence(&self, runs: Vec<Run>, fate: Fate, layers: Vec<Layer>) -> Result<(), StorageError> {
+    /// After the fence, this lookup also keeps a fenced process from creating the layer.
+    async fn open_layer_if_any(&self, layer: Layer) -> Result<Option<S::File>, StorageError> {
+        match self.storage.open(&layer.path(), Access::Read).await {
+            Err(StorageError::NotFound { .. }) => Ok(None),
+            file => file.map(Some),
+        }
+    }
+
+    async fn drop_notes(&self, notes: LayerNotes) -> Result<(), StorageError> {
+        for (layer, ranges) in notes {
+            if let Some(file) = self.open_layer_if_any(layer).await? {
+                self.storage.drop_notes(&file, ranges).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn fence(
+        &self,
+        runs: Vec<Run>,
+        fate: Fate,
+        layers: Vec<Layer>,
+        noted: Vec<Layer>,
+    ) -> Result<LayerNotes, StorageError> {
         for run in runs {
             self.storage.fence(run, fate).await?;
         }
         self.storage.learn_fences().await?;
         for layer in layers {
-            // After this lookup, a fenced process cannot create the layer either.
-            match self.storage.open(&layer.path(), Access::Read).await {
-                Err(StorageError::NotFound { .. }) => {}
-                file => self.storage.enforce_fences(&file?).await?,
+            if let Some(file) = self.open_layer_if_any(layer).await? {
+                self.storage.enforce_fences(&file).await?;
             }
         }
-        Ok(())
+        let mut found = Vec::new();
+        for layer in noted {
+            if let Some(file) = self.open_layer_if_any(layer).await? {
+                found.push((layer, self.storage.notes(&file).await?));
+            }
+        }
+        Ok(found)
     }
 
     async fn find_holes(&self, among: Vec<LayerVersions>) -> Result<Vec<LayerVersions>, StorageError> {

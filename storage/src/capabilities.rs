@@ -25,6 +25,13 @@ pub struct Capabilities {
 }
 
 impl Capabilities {
+    /// Whether every answered change is durable, and a write can carry a [note](crate::VolumeStorage::write_noted). Notes are of use
+    /// only after a fence, and every storage that can fence has them.
+    #[must_use]
+    pub fn keeps_notes(self) -> bool {
+        self.fence
+    }
+
     /// A local file system such as ext4 or XFS.
     pub const ALL: Self = Self {
         reserve: true,

@@ -14,6 +14,7 @@
 //!   sync of a directory may be anybody's: who has it open is told by the next sync of his own.
 
 use std::future::Future;
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -323,6 +324,15 @@ pub trait Storage: Clone + 'static {
     }
     /// Makes the fences that this process knows hold for all of a file, for the sake of processes that do not know them.
     fn enforce_fences(&self, _file: &Self::File) -> impl Future<Output = Result<()>> {
+        async { Ok(()) }
+    }
+
+    /// The ranges of a file that [`VolumeStorage::write_noted`] has noted, in any order. Those that were dropped may still be among them.
+    fn notes(&self, _file: &Self::File) -> impl Future<Output = Result<Vec<Range<u64>>>> {
+        async { Ok(Vec::new()) }
+    }
+    /// Frees the room of notes. Each range is that of a whole noted write, or one that [`Self::notes`] has returned.
+    fn drop_notes(&self, _file: &Self::File, _ranges: Vec<Range<u64>>) -> impl Future<Output = Result<()>> {
         async { Ok(()) }
     }
 

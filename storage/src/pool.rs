@@ -240,6 +240,8 @@ impl<D: Storage> Storage for PoolStorage<D> {
         try_lock() -> Result<bool>;
         unlock() -> Result<()>;
         enforce_fences() -> Result<()>;
+        notes() -> Result<Vec<Range<u64>>>;
+        drop_notes(ranges: Vec<Range<u64>>) -> Result<()>;
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -277,6 +279,7 @@ impl<D: VolumeStorage> VolumeStorage for PoolStorage<D> {
         capabilities_of() -> Option<Capabilities>;
         zero(bytes: Range<u64>, may_punch: bool) -> Result<()>;
         discard(bytes: Range<u64>) -> Result<()>;
+        write_noted(offset: u64, data: Bytes) -> Result<bool>;
         extents(bytes: Range<u64>, most: usize) -> Result<Vec<Range<u64>>>;
         extend(len: u64) -> Result<()>;
         set_bytes_and_sync(offsets: Vec<u64>, value: u8) -> Result<()>;
@@ -291,6 +294,10 @@ impl<D: VolumeStorage> VolumeStorage for PoolStorage<D> {
 
     fn allow_local_reads(&self, file: &Self::File) {
         with!(self, file, |driver| driver.allow_local_reads(file));
+    }
+
+    fn use_batches(&self) {
+        with!(self, |driver| driver.use_batches());
     }
 
     fn expect_changes_of_others(&self) {

@@ -71,6 +71,18 @@ pub trait VolumeStorage: Storage {
         Ok(false)
     }
 
+    /// Tells the storage that the pool has [`Feature::Notes`](csnap_proto::Feature::Notes), so that all its daemons know batches of writes.
+    fn use_batches(&self) {}
+
+    /// As [`Storage::write`], and keeps a durable *note* of the range. A note never exists without its data, though a long write may
+    /// leave notes of only some parts. `false` means that the data is written without a note. Only with
+    /// [`Capabilities::keeps_notes`], and after [`Self::use_batches`].
+    ///
+    /// After `true`, the note lasts until it is [dropped](Storage::drop_notes), except for the parts of its range that are zeroed.
+    fn write_noted(&self, file: &Self::File, offset: u64, data: Bytes) -> impl Future<Output = Result<bool>> {
+        async move { self.write(file, offset, data).await.map(|()| false) }
+    }
+
     /// Makes a range read as zeros, by writing zeros if there is no faster way. Frees its space only if `may_punch`.
     fn zero(
         &self,

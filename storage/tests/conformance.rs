@@ -295,6 +295,27 @@ async fn zeroing_and_discarding_stay_within_their_range(storage: impl VolumeStor
     Ok(())
 }
 
+async fn a_note_comes_with_its_data(storage: impl VolumeStorage) -> Result<()> {
+    let file = storage.create_data("f").await?;
+    storage.use_batches();
+    storage.write(&file, 0, blocks(1, 1)).await?;
+    if storage.capabilities().keeps_notes() {
+        let places = [2 * BLOCK, 9 << 20];
+        let noted = join_all(places.map(|place| storage.write_noted(&file, place, blocks(2, 2)))).await;
+        assert!(noted.into_iter().all(Result::unwrap));
+        let other = storage.open("f", Access::Read).await?;
+        let mut notes = storage.notes(&other).await?;
+        notes.sort_by_key(|note| note.start);
+        assert_eq!(notes, places.map(|place| place..place + 2 * BLOCK));
+        assert_eq!(storage.read(&other, places[1], 2 * BLOCK_BYTES).await?, blocks(2, 2));
+        storage.drop_notes(&file, vec![notes[0].clone()]).await?;
+        assert!(storage.notes(&other).await?.contains(&notes[1]));
+    } else {
+        assert_eq!(storage.notes(&file).await?, []);
+    }
+    Ok(())
+}
+
 async fn extents_cover_all_data(storage: impl VolumeStorage) -> Result<()> {
     let (file, places) = (storage.create_data("f").await?, [5 << 20, 1 << 29]);
     storage.extend(&file, 1 << 30).await?;
@@ -487,7 +508,7 @@ macro_rules! conformance {
             a_lock_belongs_to_the_open_file a_file_opened_for_reading_is_not_written free_space_is_known
             large_transfers_are_whole a_write_with_its_sync_is_a_write
             a_data_file_is_created_once_and_holds_what_was_written extending_cuts_nothing_off
-            zeroing_and_discarding_stay_within_their_range extents_cover_all_data
+            zeroing_and_discarding_stay_within_their_range extents_cover_all_data a_note_comes_with_its_data
             single_bytes_are_set_beside_those_of_another_handle a_writer_keeps_out_the_next_one_of_its_node
         }
     };

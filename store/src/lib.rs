@@ -12,7 +12,6 @@
 //! - a replica has everything that it ever acknowledged, or it does not vote. Any doubt gives it a new id, as a new disk gets one, so it
 //!   cannot contradict what it promised.
 
-pub mod canary;
 pub mod core;
 pub mod disk;
 pub mod message;
@@ -24,12 +23,11 @@ mod tracked;
 use std::ops::Range;
 
 use bytes::Bytes;
+pub use csnap_storage::replicated::canary;
+pub use csnap_storage::replicated::protocol::ReplicaId;
 
 /// What one checksum covers.
 const BLOCK: u64 = csnap_storage::BLOCK_BYTES as u64;
-
-/// Random, and never 0.
-pub type ReplicaId = u64;
 
 fn encode(value: &impl serde::Serialize) -> Bytes {
     postcard::to_stdvec(value).expect("writing to memory does not fail").into()

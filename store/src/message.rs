@@ -55,6 +55,8 @@ pub enum Body {
     },
     /// Four times a second, to every other store.
     Status(Box<Report>, Box<Evidence>),
+    /// An encoded state, followed by its notes. A store of version 3 would ignore those, and so must not understand this.
+    NotedState(Bytes),
 }
 
 impl Body {

@@ -143,6 +143,8 @@ pub enum Spawn {
     Store,
     /// A client of that.
     FileClient,
+    /// One of several clients that take a file from each other.
+    Tenant,
 }
 
 impl Spawn {
@@ -160,6 +162,7 @@ impl Spawn {
             Self::Register => "register",
             Self::Store => "store",
             Self::FileClient => "file client",
+            Self::Tenant => "tenant",
         }
     }
 }

@@ -95,7 +95,8 @@ pub const STATES_OF_STORES: &[&str] = &[
 ];
 
 /// The same of whole clusters on stores.
-pub const STATES_OF_REPLICATED_CLUSTERS: &[&str] = &["a fenced process went on"];
+pub const STATES_OF_REPLICATED_CLUSTERS: &[&str] =
+    &["a fenced process went on", "a replica's file was read directly"];
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

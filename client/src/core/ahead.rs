@@ -75,12 +75,12 @@ impl Logs {
 
 impl ClientCore {
     /// The chunks that a first write should copy along: as many as its log has had, up to a limit. One of several writers copies none,
-    /// because the chunks may be another's.
+    /// because the chunks may be another's. With notes, a first write costs no more than a rewrite.
     pub(super) fn ahead_of(&mut self, key: RequestKey) -> Option<ChunkRange> {
         let write = self.write(key);
         let Request { op, offset, len, .. } = write.request();
         let is_repeated = std::mem::replace(&mut write.has_looked_ahead, true);
-        if is_repeated || !matches!(op, Op::Write { .. }) || self.is_multi() {
+        if is_repeated || !matches!(op, Op::Write { .. }) || self.is_multi() || self.keeps_notes() {
             return None;
         }
         let (chunk, size_bytes) = self.geometry().map(|geometry| (geometry.chunk, geometry.size_bytes))?;

@@ -37,6 +37,8 @@ pub struct CoreConfig {
     pub unique_cache_bytes: usize,
     /// Fewest written bytes after which writeback is started, so that drains stay short; 0 for never.
     pub writeback_bytes: u64,
+    /// See [`Capabilities::keeps_notes`](csnap_storage::Capabilities::keeps_notes).
+    pub keeps_notes: bool,
     /// Deliberate breaks, for tests of the tests.
     pub canaries: Canaries,
 }
@@ -131,6 +133,11 @@ pub enum Input {
         io: IoId,
         /// How.
         result: Result<(), IoFailure>,
+    },
+    /// An [`IoOp::Raise`] has got its note. Its [`Input::IoDone`] follows at once.
+    Noted {
+        /// Which.
+        io: IoId,
     },
     /// Fast writes (see [`Output::OpenFast`]) put this many bytes on the head since the last such input.
     Written {
@@ -288,7 +295,11 @@ pub enum IoOp {
         before: Carry,
         /// What goes behind it.
         after: Carry,
+        /// The write should carry a note.
+        wants_note: bool,
     },
+    /// Drop the notes of the head that [`ClientCore::take_notes`](super::ClientCore::take_notes) names.
+    DropNotes,
     /// Write the whole buffer at `offset` of the head.
     HeadWrite {
         /// Whose buffer.
@@ -370,7 +381,7 @@ impl IoOp {
             | Self::HeadWrite { request, .. }
             | Self::HeadPunch { request, .. }
             | Self::HeadZero { request, .. } => Some(request),
-            Self::HeadSync { .. } | Self::Writeback | Self::StopFast => None,
+            Self::HeadSync { .. } | Self::Writeback | Self::DropNotes | Self::StopFast => None,
         }
     }
 }
@@ -420,6 +431,8 @@ pub enum Output {
         /// Which.
         layer: Layer,
     },
+    /// The pool has [`Feature::Notes`](csnap_proto::Feature::Notes): pass that to [`Files::use_batches`](crate::files::Files::use_batches).
+    UseBatches,
     /// Another one waits for the volume, which this one has in turn.
     Wanted,
     /// The volume's limit from now on. Enforcing it is up to the caller.

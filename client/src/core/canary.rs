@@ -41,6 +41,12 @@ pub enum Canary {
     SurveyOverUncommitted,
     /// Trust a survey without asking the server again.
     SurveyOnce,
+    /// Answer a copy-up that has no note before the server has recorded it.
+    AnswerWithoutNote,
+    /// Drop a note before the server has recorded its chunks.
+    DropNotesEarly,
+    /// Zero chunks that only a note knows to be in the layer.
+    ZeroOverNotes,
 }
 
 /// The one rule that is broken: none, outside tests.

@@ -95,6 +95,8 @@ pub struct ClientCore {
     ios: BTreeMap<IoId, IoFor>,
     unique: UniqueCache,
     all_unique: bool,
+    /// A server has said that it records the notes of a fenced writer. All later servers do so too.
+    are_notes_adopted: bool,
     /// This connection has brought a limit.
     has_limit: bool,
     fast: Fast,
@@ -161,6 +163,7 @@ enum IoFor {
     Write(RequestKey),
     Sync(SyncFor),
     Writeback,
+    DropNotes,
     StopFast,
 }
 
@@ -196,6 +199,7 @@ impl ClientCore {
             ios: BTreeMap::new(),
             unique,
             all_unique: false,
+            are_notes_adopted: false,
             has_limit: false,
             fast: Fast::Closed,
             writes: Writes::default(),
@@ -228,6 +232,7 @@ impl ClientCore {
             Input::Frame { conn, frame } => self.on_frame(now, conn, frame, out),
             Input::Request(request) => self.on_request(request, out),
             Input::IoDone { io, result } => self.on_io_done(now, io, result, out),
+            Input::Noted { io } => return self.on_noted(io),
             Input::Written { bytes } => {
                 self.writeback.on_written(bytes);
                 self.stop.charge(bytes);
@@ -246,7 +251,7 @@ impl ClientCore {
         let put_off = self.put_off_until.filter(|_| self.link.ready().is_some());
         let query = self.writes_deadline().map(|at| self.put_off_until.map_or(at, |until| until.max(at)));
         let presync = self.stop.presync().and_then(PreSync::deadline);
-        [self.link_deadline(), put_off, query, presync].into_iter().flatten().min()
+        [self.link_deadline(), put_off, query, presync, self.commit_deadline()].into_iter().flatten().min()
     }
 
     /// Messages sent and received since the start, by name.
@@ -426,6 +431,7 @@ impl ClientCore {
             IoFor::Write(key) => self.on_write_done(key, result, out),
             IoFor::Sync(sync) => self.on_sync_done(now, io, sync, result, out),
             IoFor::Writeback => self.on_writeback_done(now, result, out),
+            IoFor::DropNotes => self.on_notes_dropped(),
             IoFor::StopFast => self.fast = Fast::Closed,
         }
     }
@@ -435,7 +441,7 @@ impl ClientCore {
         if let IoOp::HeadSync { .. } = op {
             self.writeback.on_sync_begun();
             if let Some(layers) = &mut self.layers {
-                layers.on_sync_begun(self.last_io);
+                layers.on_sync_begun(self.last_io, matches!(whose, IoFor::Sync(SyncFor::Flush)));
             }
         }
         self.ios.insert(self.last_io, whose);
@@ -447,6 +453,7 @@ impl ClientCore {
     fn go_on(&mut self, now: Time, out: &mut Vec<Output>) {
         self.go_on_presyncing(now, out);
         self.go_on_fast(out);
+        self.go_on_noting(now, out);
         self.go_on_layers(out);
         self.go_on_draining(out);
         self.go_on_writing(now, out);
@@ -454,6 +461,7 @@ impl ClientCore {
             self.go_on_layers(out);
             self.go_on_writing(now, out);
         }
+        self.say_if_due(out);
         self.send_claims(out);
         self.ask_where(now, out);
         self.write_back(now, out);
@@ -580,6 +588,10 @@ impl ClientCore {
                 }
             }
             FromServer::AnswersUnmapped => self.surveys.are_answered = true,
+            FromServer::AdoptsNotes => {
+                self.are_notes_adopted = true;
+                out.push(Output::UseBatches);
+            }
             FromServer::Committed => self.on_committed(id, out),
             FromServer::SnapshotGone => self.fail(session::snapshot_gone(), out),
             FromServer::Wanted => out.push(Output::Wanted),

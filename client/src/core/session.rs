@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use csnap_proto::limits::VOLUME_BYTES_MAX;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
-use csnap_proto::message::volume::{ASKS_UNMAPPED, Forget, FromServer, Head, Identify, IdentifyOk, ToServer};
+use csnap_proto::message::volume::{Forget, FromServer, Head, Identify, IdentifyOk, LEAVES_NOTES, ToServer};
 use csnap_proto::{Epoch, Frame, RequestId, Term, Time};
 
 use super::ahead::Logs;
@@ -184,7 +184,7 @@ impl ClientCore {
             attach: self.config.attach.clone(),
             cached_epoch: self.epoch(),
         };
-        let frame = Frame { term: ASKS_UNMAPPED, ..self.frame(ToServer::Identify(identify)) };
+        let frame = Frame { term: LEAVES_NOTES, ..self.frame(ToServer::Identify(identify)) };
         let deadline = now.after(self.lease() / 2);
         self.link = Link::Identifying { conn, term, id: frame.id, deadline };
         out.push(Output::Send { conn, frame });
@@ -295,8 +295,14 @@ impl ClientCore {
             }
             None => {
                 let is_thin = matches!(geometry.head, Head::Thin { .. }) && self.is_writer();
-                self.layers =
-                    is_thin.then(|| Layers::new(&geometry, self.config.unique_cache_bytes, self.is_multi()));
+                self.layers = is_thin.then(|| {
+                    Layers::new(
+                        &geometry,
+                        self.config.unique_cache_bytes,
+                        self.is_multi(),
+                        self.config.keeps_notes,
+                    )
+                });
                 self.attached = Some(Attached { geometry: geometry.clone(), epoch: ok.epoch, lease });
                 out.push(Output::Attached { geometry, epoch: ok.epoch });
             }

@@ -326,6 +326,10 @@ impl ClientCore {
     }
 
     fn issue(&mut self, key: RequestKey, out: &mut Vec<Output>) {
+        if self.would_remove_notes(key) {
+            self.writes.waiting.insert(key);
+            return;
+        }
         self.writes.waiting.remove(&key);
         let Request { op, offset, len, .. } = self.write(key).request;
         let io = match op {

@@ -210,6 +210,19 @@ impl<S: VolumeStorage> DataFile<S> {
         Ok(())
     }
 
+    /// The same for a layer, with a note. Returns whether the write has got that.
+    pub(super) async fn write_noted(&self, offset: u64, data: Bytes) -> Result<bool, IoFailure> {
+        let end = offset + data.len() as u64;
+        self.check_writable(end)?;
+        let is_noted = self.storage.write_noted(&self.file, offset, data).await?;
+        self.known.on_written(end);
+        Ok(is_noted)
+    }
+
+    pub(super) async fn drop_notes(&self, notes: Vec<Range<u64>>) -> Result<(), IoFailure> {
+        Ok(self.storage.drop_notes(&self.file, notes).await?)
+    }
+
     /// Durably records that these bytes are about to be written.
     async fn mark_written(&self, bytes: &Range<u64>) -> Result<(), IoFailure> {
         match &self.written {

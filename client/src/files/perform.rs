@@ -48,6 +48,8 @@ pub trait Host {
 pub enum Found {
     /// It was a change or a sync.
     Nothing,
+    /// It was a copy-up, which has got its note.
+    Noted,
     /// As many bytes as it asked for.
     Data(Bytes),
     /// Block status from the start of its range; the runs may end before the range does.
@@ -61,6 +63,8 @@ pub struct Job<S: VolumeStorage> {
     data: Bytes,
     /// What a copy-up copies after the places that `op` names.
     ahead: Vec<Carry>,
+    /// What [`IoOp::DropNotes`] drops.
+    notes: Vec<Range<u64>>,
     /// `None` if the head was not open yet.
     target: Option<Result<Target<S>, IoFailure>>,
     pub(super) span: Option<Arc<Span>>,
@@ -80,6 +84,24 @@ impl<S: VolumeStorage> Job<S> {
         }
         Self { ahead: ahead.runs, ..self }
     }
+
+    /// Adds what [`ClientCore::take_notes`](crate::core::ClientCore::take_notes) has returned for this I/O.
+    #[must_use]
+    pub fn dropping(self, notes: Vec<Range<u64>>) -> Self {
+        Self { notes, ..self }
+    }
+}
+
+/// The content of `around`, from parts and new data with their offsets.
+fn joined(around: &Range<u64>, parts: Vec<(u64, Bytes)>, new: (u64, Bytes)) -> Bytes {
+    if parts.is_empty() {
+        return new.1;
+    }
+    let mut whole = AlignedBuffer::recycled(as_len(around.end - around.start));
+    for (offset, part) in parts.into_iter().chain([new]) {
+        whole.as_mut_slice()[as_len(offset - around.start)..][..part.len()].copy_from_slice(&part);
+    }
+    whole.freeze()
 }
 
 enum Target<S: VolumeStorage> {
@@ -90,7 +112,7 @@ enum Target<S: VolumeStorage> {
 impl<S: VolumeStorage> Files<S> {
     /// Call this in the order of the core's outputs, so that a later [`Self::set_layer`] does not affect the I/O.
     pub fn job(&self, op: IoOp, data: Bytes) -> Job<S> {
-        Job { op, data, ahead: Vec::new(), target: self.target(), span: None }
+        Job { op, data, ahead: Vec::new(), notes: Vec::new(), target: self.target(), span: None }
     }
 
     fn target(&self) -> Option<Result<Target<S>, IoFailure>> {
@@ -114,7 +136,7 @@ impl<S: VolumeStorage> Files<S> {
     /// # Errors
     /// The pool is full, the storage failed, or the data is damaged.
     pub async fn perform(&self, job: Job<S>, host: &impl Host) -> Result<Found, IoFailure> {
-        let Job { op, data, ahead, mut target, span } = job;
+        let Job { op, data, ahead, notes, mut target, span } = job;
         let span = span.as_deref();
         if target.is_none() {
             self.is_settled.wait().await;
@@ -143,21 +165,19 @@ impl<S: VolumeStorage> Files<S> {
             IoOp::Runs { place, offset, len, .. } => {
                 Found::Runs(Box::pin(self.runs(target, place, span, offset..offset + len, host)).await?)
             }
+            IoOp::DropNotes => {
+                Box::pin(self.file(target).await?.drop_notes(notes)).await?;
+                Found::Nothing
+            }
+            IoOp::Raise { .. } => Box::pin(self.raise(target, op, data, ahead, host)).await?,
             _ => {
-                Box::pin(self.change(target, op, data, ahead, host)).await?;
+                Box::pin(self.change(target, op, host)).await?;
                 Found::Nothing
             }
         })
     }
 
-    async fn change(
-        &self,
-        target: &Target<S>,
-        op: IoOp,
-        data: Bytes,
-        ahead: Vec<Carry>,
-        host: &impl Host,
-    ) -> Result<(), IoFailure> {
+    async fn change(&self, target: &Target<S>, op: IoOp, host: &impl Host) -> Result<(), IoFailure> {
         match op {
             IoOp::HeadPunch { offset, len, .. } => {
                 self.file(target).await?.discard(offset..offset + len).await
@@ -165,30 +185,45 @@ impl<S: VolumeStorage> Files<S> {
             IoOp::HeadZero { offset, len, may_punch, .. } => {
                 self.file(target).await?.zero(offset..offset + len, may_punch).await
             }
-            IoOp::Raise { layer, range, offset, len, buffer_at, content, before, after, .. } => {
-                assert!(
-                    matches!(target, Target::Layer(active) if active.id == layer),
-                    "a copy-up goes to the active layer"
-                );
-                let new = if content == Content::Data {
-                    data.slice(as_len(buffer_at)..as_len(buffer_at + len))
-                } else {
-                    data
-                };
-                self.copy_up(
-                    self.file(target).await?,
-                    offset..offset + len,
-                    (content, new),
-                    [before, after],
-                    ahead,
-                    host,
-                )
-                .await?;
-                host.record_copy_up(layer, range)
-            }
             IoOp::HeadSync { .. } | IoOp::Writeback => self.sync(target, op, host).await,
             _ => unreachable!("{op:?} changes no file"),
         }
+    }
+
+    async fn raise(
+        &self,
+        target: &Target<S>,
+        op: IoOp,
+        data: Bytes,
+        ahead: Vec<Carry>,
+        host: &impl Host,
+    ) -> Result<Found, IoFailure> {
+        let IoOp::Raise { layer, range, offset, len, buffer_at, content, before, after, wants_note, .. } = op
+        else {
+            unreachable!("{op:?} is no copy-up");
+        };
+        assert!(
+            matches!(target, Target::Layer(active) if active.id == layer),
+            "a copy-up goes to the active layer"
+        );
+        let (file, bytes) = (self.file(target).await?, offset..offset + len);
+        let (around, parts) = self.read_rests(bytes.clone(), [before, after], ahead, host).await?;
+        let mut found = Found::Nothing;
+        if let Content::Zeros { may_punch } = content {
+            for (offset, part) in parts {
+                file.write(offset, part).await?;
+            }
+            Box::pin(file.zero(bytes, may_punch)).await?;
+        } else {
+            let whole =
+                joined(&around, parts, (offset, data.slice(as_len(buffer_at)..as_len(buffer_at + len))));
+            if !wants_note {
+                file.write(around.start, whole).await?;
+            } else if file.write_noted(around.start, whole).await? {
+                found = Found::Noted;
+            }
+        }
+        host.record_copy_up(layer, range).map(|()| found)
     }
 
     async fn read_closed(
@@ -201,16 +236,15 @@ impl<S: VolumeStorage> Files<S> {
         self.closed.get(id).await?.read(span, offset, as_len(len)).await
     }
 
-    /// Writes `bytes` of a thin volume, together with the rest of their first and last chunk, and with chunks ahead.
-    async fn copy_up(
+    /// Reads what a copy-up of `bytes` takes along: the rest of their first and last chunk, and chunks ahead. Returns the range of the
+    /// whole copy-up, and each part with its offset.
+    async fn read_rests(
         &self,
-        layer: &DataFile<S>,
         bytes: Range<u64>,
-        (content, new): (Content, Bytes),
         [before, after]: [Carry; 2],
         ahead: Vec<Carry>,
         host: &impl Host,
-    ) -> Result<(), IoFailure> {
+    ) -> Result<(Range<u64>, Vec<(u64, Bytes)>), IoFailure> {
         let start = bytes.start - before.len;
         let (mut rests, mut end) = (Vec::from_iter((before.len > 0).then_some((start, before))), bytes.end);
         for rest in [after].into_iter().chain(ahead).filter(|rest| rest.len > 0) {
@@ -225,22 +259,7 @@ impl<S: VolumeStorage> Files<S> {
                 parts.push((*offset, padded(part?, as_len(rest.len))));
             }
         }
-        match content {
-            Content::Data if parts.is_empty() => layer.write(start, new).await,
-            Content::Data => {
-                let mut whole = AlignedBuffer::recycled(as_len(end - start));
-                for (offset, part) in parts.into_iter().chain([(bytes.start, new)]) {
-                    whole.as_mut_slice()[as_len(offset - start)..][..part.len()].copy_from_slice(&part);
-                }
-                layer.write(start, whole.freeze()).await
-            }
-            Content::Zeros { may_punch } => {
-                for (offset, part) in parts {
-                    layer.write(offset, part).await?;
-                }
-                Box::pin(layer.zero(bytes, may_punch)).await
-            }
-        }
+        Ok((start..end, parts))
     }
 
     /// The caller pads the result with zeros.

@@ -76,9 +76,10 @@ async fn attach_once(
     let writes = target.snapshot.is_none();
     let pool = config.open_pool(reactor).await?;
     pool.register(config.instance.0).await.map_err(IoFailure::from)?;
+    let keeps_notes = pool.capabilities().keeps_notes();
     let files = Files::new(pool, CACHES.clone());
     let shared = Arc::new(Shared::new(
-        ClientCore::new(core_config(&config, attach)?),
+        ClientCore::new(core_config(&config, attach, keeps_notes)?),
         target,
         &config,
         reactor,
@@ -91,7 +92,7 @@ async fn attach_once(
         .await?;
     config.check_size(&geometry)?;
     if let Some(dir) = config.redo.as_ref().filter(|_| writes && matches!(geometry.head, Head::Thin { .. })) {
-        open_redo(&shared, dir, config.instance, geometry.volume)?;
+        open_redo(&shared, dir, config.instance, geometry.volume, keeps_notes)?;
     }
     let writer =
         Writer { run: config.instance.0, node: config.node.to_string(), is_one_of_several: shared.is_multi };
@@ -105,7 +106,7 @@ async fn attach_once(
     Ok((shared, geometry))
 }
 
-fn core_config(config: &ClientConfig, attach: Attach) -> Result<CoreConfig, RequestError> {
+fn core_config(config: &ClientConfig, attach: Attach, keeps_notes: bool) -> Result<CoreConfig, RequestError> {
     Ok(CoreConfig {
         session: SessionId(draw()),
         secret: Secret(draw()),
@@ -115,6 +116,7 @@ fn core_config(config: &ClientConfig, attach: Attach) -> Result<CoreConfig, Requ
         attach,
         unique_cache_bytes: config.unique_cache_bytes,
         writeback_bytes: config.writeback_bytes,
+        keeps_notes,
         canaries: config.canaries,
     })
 }
@@ -125,11 +127,12 @@ fn open_redo(
     dir: &Path,
     instance: InstanceId,
     volume: VolumeId,
+    keeps_notes: bool,
 ) -> Result<(), RequestError> {
     let opened = boot_id().map(|boot| dir.join(boot)).and_then(|dir| {
         shared.redo.find_loss(dir.join(redo::lost_name(volume)));
-        // One of several writers acknowledges nothing that the server has not recorded.
-        if shared.is_multi {
+        // Such a writer acknowledges nothing that the server has not recorded, or could not find.
+        if shared.is_multi || keeps_notes {
             return Ok(());
         }
         let path = dir.join(redo::file_name(instance, volume));

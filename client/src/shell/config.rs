@@ -88,6 +88,12 @@ impl ClientConfig {
         fixed.map_or_else(|| probe::capabilities_at(&self.pool, self.shared), Ok)
     }
 
+    /// Whether this host's page cache can answer reads: of the pool's own files, or of a replica's.
+    #[must_use]
+    pub fn reads_from_cache(&self) -> bool {
+        !self.shared || matches!(pool::Location::of(&self.pool), Ok(pool::Location::Replicated(_)))
+    }
+
     /// Opens the pool for one volume.
     pub(super) async fn open_pool(&self, reactor: &Reactor) -> Result<PoolStorage, RequestError> {
         Ok(PoolStorage::open_on(&reactor.engine, &self.pool, self.shared).await.map_err(IoFailure::from)?)

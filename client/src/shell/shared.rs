@@ -42,8 +42,9 @@ pub(super) struct Shared {
     pub(super) limit: [AtomicU64; 2],
     /// It is one of several writers.
     pub(super) is_multi: bool,
-    /// Nothing can be done from a cache: the pool is shared.
+    /// No write can go into a cache: the pool is shared.
     pub(super) is_direct: bool,
+    pub(super) reads_from_cache: bool,
     pub(super) files: Files<PoolStorage>,
     base: BaseReader,
     pub(super) redo: Redo,
@@ -128,6 +129,7 @@ impl Shared {
         Self {
             is_multi: config.sharing == Sharing::Multi && target.snapshot.is_none(),
             is_direct: config.shared,
+            reads_from_cache: config.reads_from_cache(),
             target,
             runtime: reactor.runtime.clone(),
             room: Room::new(),
@@ -175,6 +177,9 @@ impl Shared {
 
     fn finish(&self, io: IoId, op: IoOp, result: Result<Found, IoFailure>) -> MutexGuard<'_, State> {
         let mut state = self.lock();
+        if matches!(result, Ok(Found::Noted)) {
+            state.step(Input::Noted { io });
+        }
         let waiter = op.request().and_then(|request| state.waiters.get_mut(&request));
         let result = result.map(|found| waiter.map_or((), |waiter| waiter.answer.add(op, found)));
         state.step(Input::IoDone { io, result });
@@ -210,6 +215,7 @@ impl Shared {
                 // The caller may have given up; what was done stays done.
                 let _ = waiter.done.send(result.map(|()| waiter.answer));
             }
+            Output::UseBatches => self.files.use_batches(),
             Output::NewLayer { layer } => self.files.set_layer(layer),
             Output::NeedServer { suspect } => {
                 state.wanted = Some(suspect);
@@ -267,7 +273,7 @@ impl Shared {
             return None;
         }
         let job = self.files.job(op, waiter.map(|waiter| waiter.data.clone()).unwrap_or_default());
-        Some((id, job.copying(state.core.take_chunks_ahead(id))))
+        Some((id, job.copying(state.core.take_chunks_ahead(id)).dropping(state.core.take_notes(id))))
     }
 
     fn set_size(&self, size_bytes: u64) {

@@ -169,7 +169,7 @@ impl Volume {
     /// As [`Self::read`].
     pub fn try_read(&self, offset: u64, out: &mut [u8]) -> Result<bool, RequestError> {
         self.check(offset, out.len() as u64)?;
-        Ok(!self.shared.is_direct && self.shared.read_fast(offset, out))
+        Ok(self.shared.reads_from_cache && self.shared.read_fast(offset, out))
     }
 
     /// Writes `data` at `offset` if that needs no message and no waiting. `true` means visible, not durable.

@@ -30,7 +30,7 @@ use super::lookup::{Identity, not_done, unexpected};
 use super::name::ExportName;
 use super::volume::VolumeExport;
 use super::volumes::Volumes;
-use crate::guests::{Disk, FrontEnd, Key, Mode, Record, Role};
+use crate::guests::{Disk, FrontEnd, GuestTable, Key, Mode, Record, Role};
 
 /// A new guest waits this long for a busy disk, whose last guest may have just exited.
 const NEW_GUEST_WAITS: Duration = Duration::from_secs(2);
@@ -39,7 +39,7 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct Guests {
     volumes: Arc<Volumes>,
-    /// Set once the pool records owners. Until then its settings are read anew each time.
+
     pool: OnceLock<Pool>,
     /// Only csnap's own exporter process has an agent that replaces it.
     exits_when_fenced: bool,
@@ -104,6 +104,9 @@ impl Guests {
         let pool =
             pool.map_err(|error| OpenError::Refused(format!("cannot read the pool's settings: {error}")))?;
         self.bindings().step(|table| table.add_features(pool.features()));
+        if pool.are_writes_durable {
+            self.bindings().step(GuestTable::expect_durable_writes);
+        }
         if self.pool.set(pool.clone()).is_ok() && self.exits_when_fenced {
             csnap_storage::fenced::exit_with(exit_fenced);
         }
@@ -270,6 +273,12 @@ impl Guests {
         if let Some(release) = ticket.and_then(|ticket| self.bindings().part(&ticket, parting)) {
             let _ = self.ask(release).await; // The upkeep repeats it.
         }
+    }
+}
+
+impl Guests {
+    pub(super) fn reads_from_cache(&self) -> bool {
+        self.volumes.reads_from_cache()
     }
 }
 

@@ -84,8 +84,9 @@ async fn start(
     let (started, reactor) = oneshot::channel();
     let run = move || match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime.block_on(async {
-            csnap_storage::replicated::take_shortcuts();
-            let _ = started.send(new());
+            let reactor =
+                new().inspect(|reactor| csnap_storage::replicated::take_shortcuts(reactor.engine.clone()));
+            let _ = started.send(reactor);
             let _ = stopped.await;
         }),
         Err(error) => drop(started.send(Err(cannot(error)))),

@@ -71,6 +71,7 @@ pub struct GuestTable {
     node: Name,
     exporter: InstanceId,
     features: Features,
+    are_writes_durable: bool,
     entries: BTreeMap<Key, Entry>,
     connections: BTreeMap<ConnectionId, Connection>,
     last_connection: u64,
@@ -182,6 +183,7 @@ impl GuestTable {
             node,
             exporter,
             features: Features::NONE,
+            are_writes_durable: false,
             entries: BTreeMap::new(),
             connections: BTreeMap::new(),
             last_connection: 0,
@@ -209,6 +211,11 @@ impl GuestTable {
     /// The pool has these features. It never loses one.
     pub fn add_features(&mut self, features: Features) {
         self.features = self.features.with(features);
+    }
+
+    /// From now on the pool makes every write durable before it is answered.
+    pub fn expect_durable_writes(&mut self) {
+        self.are_writes_durable = true;
     }
 
     /// The features that the pool is known to have.

@@ -215,8 +215,13 @@ impl GuestTable {
         connection.user = User::Guest(Stage::Served);
         let (socket, key) = (connection.socket, connection.key.clone().expect("a guest has a binding"));
         let served = self.stages_of(&self.entries[&key]).filter(|stage| *stage == Stage::Served).count();
+        let are_writes_durable = self.are_writes_durable;
         self.update(&key, |Entry { record, is_expected, is_established, .. }| {
             let must_save = !*is_established || record.is_flushed && is_durable(&key);
+            // An established guest may have unflushed writes from before the pool was upgraded.
+            if !*is_established || record.is_flushed {
+                record.are_writes_durable = are_writes_durable;
+            }
             record.binding.on_connected(served, is_new & !std::mem::take(is_expected));
             record.binding.connections.sockets = open_sockets.into_iter().chain(socket).collect();
             (record.size_bytes, record.has_stayed_away, record.is_flushed) = (size_bytes, false, false);

@@ -68,6 +68,9 @@ pub struct Record {
     /// The disk was released in good order after the guest's last connection.
     #[serde(default)]
     pub(super) is_flushed: bool,
+    /// The pool has made each of the guest's writes durable before it was answered.
+    #[serde(default)]
+    pub(super) are_writes_durable: bool,
 }
 
 impl Record {
@@ -103,6 +106,7 @@ impl Record {
             size_bytes: 0,
             has_stayed_away: false,
             is_flushed: false,
+            are_writes_durable: false,
         }
     }
 
@@ -119,7 +123,7 @@ impl Record {
     /// The node has rebooted since the record was saved.
     pub fn on_reboot(&mut self) {
         self.since = 0;
-        self.binding.on_reboot(self.is_flushed);
+        self.binding.on_reboot(self.is_flushed || self.are_writes_durable);
     }
 }
 

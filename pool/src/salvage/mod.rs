@@ -22,7 +22,8 @@ use self::copier::Copier;
 use crate::catalogue::{self, VolumeEntry};
 use crate::check::served_by;
 use crate::replay::StateReplay;
-use crate::state::{Origin, State};
+
+use crate::state::{Origin, State, Volume};
 use crate::term::{Follower, Pool, PoolError, names, open_pool, verify};
 
 /// Why nothing can be salvaged.
@@ -97,10 +98,16 @@ impl<S: Storage> Salvage<S> {
             Err(error) => return Err(error.into()),
         };
         let newest = catalogue::newest(storage).await;
-        let (state, is_journal_whole) = match &pool {
+        let (mut state, is_journal_whole) = match &pool {
             Some(pool) => read_journal(pool, newest.journal_end_min()).await?,
             None => (None, false),
         };
+        if let Some(state) = state
+            .as_mut()
+            .filter(|_| pool.as_ref().is_some_and(|pool| pool.toml.features.has(Feature::Notes)))
+        {
+            adopt_notes(storage, state).await?;
+        }
         let catalogue = newest.catalogue.unwrap_or_default();
         let stale = match pool {
             None => Some("pool.toml is damaged or missing"),
@@ -222,6 +229,21 @@ impl<S: Storage> Salvage<S> {
         }
         Ok(copier.into_doubts())
     }
+}
+
+/// Adds the writes that the last writers had answered, and that no server has recorded.
+async fn adopt_notes<S: Storage>(storage: &S, state: &mut State) -> Result<(), StorageError> {
+    let is_written = |volume: &&Volume| volume.is_layered() && state.writer_of(volume.id).is_some();
+    let mut records = Vec::new();
+    for volume in state.volumes().filter(|_| storage.capabilities().keeps_notes()).filter(is_written) {
+        match storage.open(&volume.current_layer().path(), Access::Read).await {
+            Err(StorageError::NotFound { .. }) => {}
+            file => records.extend(volume.adoption_of(&storage.notes(&file?).await?)),
+        }
+    }
+    // A record fails only where the map is damaged, which the copy reports.
+    records.iter().for_each(|record| _ = state.apply(record));
+    Ok(())
 }
 
 /// The state as far as it can be read, and whether that is all of it. The journal is known to have reached the term and position `end_min`.

@@ -35,6 +35,7 @@ mod load;
 mod locate;
 mod map;
 mod merge;
+mod notes;
 mod pages;
 mod parts;
 mod pending;

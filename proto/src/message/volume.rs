@@ -441,6 +441,8 @@ pub enum FromServer {
     Merged(Merge),
     /// Unasked, to a client that has identified with [`ASKS_UNMAPPED`]: this server knows [`ToServer::QueryUnmapped`].
     AnswersUnmapped,
+    /// Unasked, to a writer that has identified with [`LEAVES_NOTES`]: the pool has [`Feature::Notes`](crate::Feature::Notes).
+    AdoptsNotes,
 }
 
 pub(super) fn check_ranges(ranges: &[ChunkRange]) -> Result<(), &'static str> {
@@ -556,3 +558,6 @@ pub const NO_TERM: Term = Term(0);
 
 /// The term of the [`Identify`] frame of a client that follows merges, and also understands [`FromServer::AnswersUnmapped`].
 pub const ASKS_UNMAPPED: Term = Term(2);
+
+/// The same for a client that also understands [`FromServer::AdoptsNotes`].
+pub const LEAVES_NOTES: Term = Term(3);

@@ -136,6 +136,8 @@ pub enum Canary {
     StageOverWrites,
     /// An interrupted receive frees its volume with part of the stream in it.
     FreeWithoutUndo,
+    /// End the session of a fenced writer without adopting its notes.
+    IgnoreNotes,
 }
 
 /// The one rule that is broken: none, outside tests.

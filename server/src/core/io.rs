@@ -100,7 +100,7 @@ pub enum Task {
     Adopt(Adopt),
     /// Add these features to `pool.toml`.
     EnableFeatures(Features),
-    /// Has the storage fence processes, and learns of that. → [`TaskDone::Done`].
+    /// Has the storage fence processes, and learns of that. → [`TaskDone::Fenced`].
     Fence {
         /// Clients by their instance, and servers by [`run_of`](super::run_of).
         runs: Vec<csnap_storage::Run>,
@@ -108,7 +108,11 @@ pub enum Task {
         fate: csnap_storage::Fate,
         /// Files in which the fence must hold at once.
         layers: Vec<Layer>,
+        /// Files whose notes are read after the fence.
+        noted: Vec<Layer>,
     },
+    /// Drops notes that the map has adopted. → [`TaskDone::Done`].
+    DropNotes(super::LayerNotes),
     /// Has a node's fence agent power it off, unless this server lacks a quorum. → [`TaskDone::Done`] once it is confirmed off.
     PowerOff {
         /// One of [`ServerCore::set_fence_agents`](super::ServerCore::set_fence_agents).
@@ -163,6 +167,8 @@ pub enum TaskDone {
         /// Bytes.
         bytes: u64,
     },
+    /// The result of [`Task::Fence`].
+    Fenced(super::LayerNotes),
     /// Versions that take no space.
     Holes(Vec<LayerVersions>),
     /// A head was opened, and its sync failed: nothing is known of what was written to it since the last good one.

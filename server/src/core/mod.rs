@@ -36,11 +36,11 @@ use std::ops::Range;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal};
 use csnap_proto::message::policy::{Actor, PolicyRequest};
 use csnap_proto::message::volume::{FromServer, Identify, ToServer};
-use csnap_proto::{Epoch, Frame, Layer, Name, RequestId, Term, Time, VolumeId, WallMillis};
+use csnap_proto::{Epoch, Features, Frame, Layer, Name, RequestId, Term, Time, VolumeId, WallMillis};
 use csnap_storage::Capabilities;
 
 use self::access::Access;
-pub use self::access::run_of;
+pub use self::access::{LayerNotes, run_of};
 use self::canary::Canary;
 pub use self::closing::CloseReason;
 pub use self::config::{Config, OnFull};
@@ -96,6 +96,11 @@ impl ServerCore {
     /// Tells the core what the pool's storage can do. Until then it assumes everything.
     pub fn set_capabilities(&mut self, capabilities: Capabilities) {
         self.lower.turn.set_capabilities(capabilities);
+    }
+
+    /// Tells the core which features the pool had after the takeover. Call it before the first step.
+    pub fn add_features(&mut self, features: Features) {
+        self.lower.turn.add_features(features);
     }
 
     /// Tells the core which nodes it can have [powered off](Task::PowerOff).
@@ -262,7 +267,8 @@ impl ServerCore {
             Input::TaskEnded { task, done } => match turn.purpose_of(*task) {
                 Purpose::FindHoles => turn.state().rehearse(&space.records_of_holes(turn, done)),
                 Purpose::Operation => self.operations.rehearse_new_volume(&self.lower, *task),
-                Purpose::Fence | Purpose::WatchSpace => {}
+                Purpose::Fence => access.rehearse_fenced(turn, *task, done),
+                Purpose::WatchSpace => {}
             },
             Input::Buried { burial: Burial::Remove { layer }, .. } => {
                 turn.state().rehearse(&[Record::LayerRemoved { layer: *layer }])

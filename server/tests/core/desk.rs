@@ -136,7 +136,9 @@ impl Desk {
                     }
                     Task::SyncHead { .. } => self.held.sync.clone().unwrap_or(TaskDone::Done),
                     Task::CreateHead { .. } | Task::EnableFeatures(_) => TaskDone::Done,
-                    Task::Fence { .. } | Task::PowerOff { .. } => unreachable!("the desk cannot fence"),
+                    Task::Fence { .. } | Task::DropNotes(_) | Task::PowerOff { .. } => {
+                        unreachable!("the desk cannot fence")
+                    }
                     Task::Probe { .. } => TaskDone::Probed(None),
                     Task::FindHoles { .. } => TaskDone::Holes(Vec::new()),
                 };

@@ -60,7 +60,7 @@ fn two_begin(shared: &Shared) -> Result<SimDisk, String> {
 
 #[cfg(feature = "canary")]
 pub(crate) fn begins_where_nothing_is_free(canaries: &Canaries) -> Result<(), String> {
-    two_begin(&Shared { canaries: canaries.clone(), ..Shared::default() }).map(drop)
+    two_begin(&Shared { canaries: *canaries, ..Shared::default() }).map(drop)
 }
 
 #[test]

@@ -67,6 +67,10 @@ impl PosixFile {
         self.0.mode.direct
     }
 
+    pub(crate) fn is_on_ring(&self) -> bool {
+        self.0.mode.on_ring
+    }
+
     pub(super) fn is_synchronous(&self) -> bool {
         self.0.mode.synchronous
     }

@@ -168,7 +168,7 @@ fn cannot_open(path: &Path, errno: Errno) -> crate::StorageError {
 }
 
 /// Reads up to the end of the file as this host knows it.
-async fn read_to_known_end(file: &PosixFile, offset: u64, len: usize) -> Result<Bytes> {
+pub(super) async fn read_to_known_end(file: &PosixFile, offset: u64, len: usize) -> Result<Bytes> {
     let around = Around::new(file, offset, len);
     let job = ReadJob::new(file.clone(), around.offset, around.len);
     Ok(around.cut(file.submit("read", Operation::Read(job)).await?))
@@ -300,7 +300,7 @@ impl Storage for PosixStorage {
     }
 
     async fn read(&self, file: &PosixFile, offset: u64, len: usize) -> Result<Bytes> {
-        if let Some(cached) = self.read_cached(file, offset, len).await {
+        if let Some(cached) = file.read_cached(offset, len).await {
             return Ok(cached);
         }
         fresh::read(self, file, (offset, len), || read_to_known_end(file, offset, len)).await

@@ -18,6 +18,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
+use super::notes::Slots;
 use super::operation::{Keys, Objects, Step};
 use super::{Outcome, decode, encode, unless};
 use crate::NO_MORE_DATA;
@@ -59,6 +60,7 @@ pub(super) struct Handle {
     /// The value of [`FENCES`] before this process last fetched the OSD map.
     fences: Mutex<String>,
     changes: RangeLocks,
+    pub(super) notes: Mutex<Slots>,
     pub(super) opened: Opened,
 }
 
@@ -66,16 +68,16 @@ fn header_of(id: u64) -> String {
     format!("file.{}", encode(id))
 }
 
-fn object_of(id: u64, index: u64) -> String {
+pub(super) fn object_of(id: u64, index: u64) -> String {
     format!("data.{}.{index:x}", encode(id))
 }
 
-fn indexes(bytes: &Range<u64>) -> Range<u64> {
+pub(super) fn indexes(bytes: &Range<u64>) -> Range<u64> {
     bytes.start / OBJECT_BYTES..bytes.end.div_ceil(OBJECT_BYTES)
 }
 
 /// The part of `bytes` that lies in one object.
-fn within(index: u64, bytes: &Range<u64>) -> Range<u64> {
+pub(super) fn within(index: u64, bytes: &Range<u64>) -> Range<u64> {
     bytes.start.max(index * OBJECT_BYTES)..bytes.end.min((index + 1) * OBJECT_BYTES)
 }
 
@@ -112,6 +114,7 @@ impl Objects {
             is_data,
             size: size.into(),
             fences: Mutex::default(),
+            notes: Mutex::default(),
             changes,
             opened,
         }))
@@ -164,7 +167,7 @@ impl Objects {
         Ok(runs)
     }
 
-    async fn may_exist(&self, id: u64, indexes: Range<u64>) -> Outcome<Vec<Range<u64>>> {
+    pub(super) async fn may_exist(&self, id: u64, indexes: Range<u64>) -> Outcome<Vec<Range<u64>>> {
         self.marked(id, indexes, usize::MAX, |byte| byte != 0).await
     }
 
@@ -215,7 +218,13 @@ impl Objects {
         Ok(data.into())
     }
 
-    pub(super) async fn write_file(&self, file: &Handle, offset: u64, data: Bytes) -> Outcome<()> {
+    pub(super) async fn write_file(
+        &self,
+        file: &Handle,
+        offset: u64,
+        data: Bytes,
+        is_noted: bool,
+    ) -> Outcome<()> {
         if data.is_empty() {
             return Ok(());
         }
@@ -232,16 +241,17 @@ impl Objects {
         let write = |index| {
             let piece = within(index, &bytes);
             let data = data.slice(len_of(offset..piece.start)..len_of(offset..piece.end));
+            let note = is_noted.then(|| file.notes.lock().take(piece.clone()));
             async move {
                 let (object, at) = (&object_of(file.id, index), piece.start % OBJECT_BYTES);
                 let send = |must_exist: bool| {
-                    let data = data.clone();
+                    let (data, note) = (data.clone(), note.clone());
                     async move {
                         if is_urgent {
                             let guarded = [Step::Exists, Step::Write(at, data)];
                             self.change(object, &guarded[usize::from(!must_exist)..]).await
                         } else {
-                            self.write_data(file, object, must_exist, at, data).await
+                            self.write_data(file, object, must_exist, (at, data), note).await
                         }
                     }
                 };
@@ -255,7 +265,12 @@ impl Objects {
             }
         };
         // After an error, too, no piece may still be in flight.
-        futures_util::future::join_all(indexes(&bytes).map(write)).await.into_iter().collect()
+        let written: Outcome<()> =
+            futures_util::future::join_all(indexes(&bytes).map(write)).await.into_iter().collect();
+        if is_noted && written.is_err() {
+            file.notes.lock().free(&bytes);
+        }
+        written
     }
 
     /// Marks objects that are about to be created, and lengthens the file if `len` is given.

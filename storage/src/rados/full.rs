@@ -32,10 +32,11 @@ impl Objects {
         file: &Handle,
         object: &str,
         must_exist: bool,
-        offset: u64,
-        data: Bytes,
+        (offset, data): (u64, Bytes),
+        note: Option<Step>,
     ) -> Outcome<()> {
-        let (len, guarded) = (data.len(), [Step::Exists, Step::Write(offset, data)]);
+        let (len, guarded) =
+            (data.len(), Vec::from_iter([Step::Exists, Step::Write(offset, data)].into_iter().chain(note)));
         loop {
             if let Err(errno) = self.check_space().await {
                 // Even a rewrite can fill an OSD: BlueStore writes to new blocks, and new data may compress worse than the old. Over a

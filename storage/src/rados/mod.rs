@@ -22,6 +22,7 @@ mod full;
 mod names;
 #[allow(unsafe_code, reason = "calls librados, and is called back by it")]
 mod news;
+mod notes;
 #[allow(unsafe_code, reason = "calls librados, and is called back by it")]
 mod operation;
 mod probe;

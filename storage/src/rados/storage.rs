@@ -195,7 +195,21 @@ impl Storage for RadosStorage {
     }
 
     async fn write(&self, file: &RadosFile, offset: u64, data: Bytes) -> Result<()> {
-        at(&file.0.path, "write", self.objects.write_file(writable(file, "write")?, offset, data).await)
+        at(
+            &file.0.path,
+            "write",
+            self.objects.write_file(writable(file, "write")?, offset, data, false).await,
+        )
+    }
+
+    async fn notes(&self, file: &RadosFile) -> Result<Vec<Range<u64>>> {
+        at(&file.0.path, "read notes", self.objects.notes(&file.0).await)
+    }
+
+    async fn drop_notes(&self, file: &RadosFile, ranges: Vec<Range<u64>>) -> Result<()> {
+        let mut slots = file.0.notes.lock();
+        ranges.iter().for_each(|bytes| slots.free(bytes));
+        Ok(())
     }
 
     async fn sync(&self, _file: &RadosFile) -> Result<()> {
@@ -280,6 +294,11 @@ impl VolumeStorage for RadosStorage {
         let mut extents = at(&file.0.path, "seek", self.objects.extents(&file.0, bytes.start, most).await)?;
         extents.truncate(extents.partition_point(|extent| extent.end < bytes.end) + 1);
         Ok(extents)
+    }
+
+    async fn write_noted(&self, file: &RadosFile, offset: u64, data: Bytes) -> Result<bool> {
+        let written = self.objects.write_file(writable(file, "write")?, offset, data, true).await;
+        at(&file.0.path, "write", written).map(|()| true)
     }
 
     async fn extend(&self, file: &RadosFile, len: u64) -> Result<()> {

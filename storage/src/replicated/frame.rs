@@ -13,8 +13,10 @@ use serde::de::DeserializeOwned;
 
 use super::payload;
 
-/// The version of the protocols of stores. It is the only one that this release speaks.
-pub const VERSION_NEWEST: u8 = 3;
+/// The versions of the protocols of stores that this release speaks. Version 4 adds permits, batches of writes, and notes.
+pub const VERSION_OLDEST: u8 = 3;
+/// See [`VERSION_OLDEST`].
+pub const VERSION_NEWEST: u8 = 4;
 
 /// As for all messages between daemons.
 pub const BODY_BYTES_MAX: usize = 1 << 20;
@@ -147,10 +149,10 @@ impl Flavor for Appender<'_> {
     }
 }
 
-/// The frame of a first message.
+/// The frame of a first message. A store names the newest version that both sides speak.
 #[must_use]
-pub fn greeting(message: &impl Serialize) -> Vec<u8> {
-    let body = encode(&(message, VERSION_NEWEST));
+pub fn greeting(message: &impl Serialize, version: u8) -> Vec<u8> {
+    let body = encode(&(message, version));
     [&length_of(body.len() + 4).to_le_bytes(), &body[..], &crc32c::crc32c(&body).to_le_bytes()].concat()
 }
 
@@ -265,7 +267,7 @@ mod tests {
 
     #[test]
     fn greetings_and_frames_have_the_bytes_of_release_0_4() {
-        assert_eq!(greeting(&7_u32), [6, 0, 0, 0, 7, 3, 99, 77, 92, 152]);
+        assert_eq!(greeting(&7_u32, VERSION_OLDEST), [6, 0, 0, 0, 7, 3, 99, 77, 92, 152]);
         let mut frames = Frames::default();
         frames.push(&vec![8_u8, 9]);
         assert_eq!(Vec::from_iter(frames.into_parts()).concat(), [3, 0, 0, 0, 76, 85, 242, 169, 2, 8, 9]);
@@ -301,7 +303,7 @@ mod tests {
             let parts = Vec::from_iter(frames.into_parts());
             assert_eq!(parts.iter().any(|part| part.as_ptr() == data.as_ptr()), is_shared);
 
-            let (mut decoder, _) = after(&greeting(&7_u32));
+            let (mut decoder, _) = after(&greeting(&7_u32, VERSION_NEWEST));
             decoder.buffer().extend(parts.concat());
             let received = decoder.buffer().as_ptr_range();
             let Ok(Some((Answer::Data(found), _))) = decoder.next(1 << 20) else { panic!("it is lost") };
@@ -314,7 +316,7 @@ mod tests {
     fn no_flipped_bit_passes() {
         let frames = frames_of(&encode(&b"guest data".as_slice()));
         for bit in 0..8 * frames.len() {
-            let (mut decoder, _) = after(&greeting(&7_u32));
+            let (mut decoder, _) = after(&greeting(&7_u32, VERSION_NEWEST));
             decoder.buffer().extend(&frames);
             decoder.buffer()[bit / 8] ^= 1 << (bit % 8);
             assert!(!matches!(decoder.next::<Vec<u8>>(1 << 30), Ok(Some(_))), "bit {bit}");
@@ -325,7 +327,7 @@ mod tests {
     fn a_long_message_takes_several_frames_and_none_is_over_the_limit() {
         let message = vec![7; 2 * BODY_BYTES_MAX];
         let decode = |frames: &[u8], bytes_max| {
-            let (mut decoder, _) = after(&greeting(&7_u32));
+            let (mut decoder, _) = after(&greeting(&7_u32, VERSION_NEWEST));
             decoder.buffer().extend(frames);
             decoder.next::<Vec<u8>>(bytes_max).map(|found| found.map(|(found, _)| found == message))
         };

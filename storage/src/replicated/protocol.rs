@@ -6,6 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::sums::{Forms, Layout};
 use crate::{Fate, Run};
 
 /// What every [`Hello`] names. The protocol's actual version is at the end of the [greeting](super::frame).
@@ -20,6 +21,12 @@ pub const FILES_MAX: usize = 200_000;
 /// Most bytes of one read or write.
 pub const PIECE_BYTES: usize = 256 << 10;
 
+/// Most writes of a batch. Their data is at most [`PIECE_BYTES`].
+pub const ROWS_MAX: usize = 64;
+/// Most notes of a pool: 13 s of 20,000 first writes a second, while no server commits them. Further writes get no note.
+pub const NOTES_MAX: usize = 1 << 18;
+/// Most ranges of a [`Change::DropNotes`].
+pub const DROPS_MAX: usize = 4096;
 /// The longest file that ext4 holds.
 pub const FILE_BYTES_MAX: u64 = (16 << 40) - 4096;
 
@@ -34,6 +41,8 @@ pub type SessionId = u128;
 
 /// The journal index of the entry that created the file.
 pub type FileId = u64;
+/// Identifies a replica's disk. It is random, and never 0.
+pub type ReplicaId = u64;
 
 /// The first frame of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,6 +124,48 @@ pub enum Change {
         run: Run,
         fate: Fate,
     },
+    /// Several ordinary writes in one entry. `data` has the data of the rows, in their order. The answer is [`Answer::Done`] if every
+    /// row was done as asked, and otherwise [`Answer::Rows`]. Like all later variants, it needs stores of version 4.
+    Writes {
+        rows: Vec<Row>,
+        #[serde(with = "super::payload")]
+        data: Bytes,
+    },
+    /// Drops the notes that have exactly these ranges.
+    DropNotes {
+        file: FileId,
+        ranges: Vec<Range<u64>>,
+    },
+}
+
+/// One write of a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "as in a write")]
+pub struct Row {
+    pub file: FileId,
+    pub offset: u64,
+    pub len: u32,
+    /// The stores keep a note of the range, together with the data.
+    pub is_noted: bool,
+}
+
+impl Row {
+    /// The bytes that it writes.
+    #[must_use]
+    pub fn bytes(&self) -> Range<u64> {
+        self.offset..self.offset.saturating_add(self.len.into())
+    }
+}
+
+/// Each row of a batch with its data. `None` if the batch is malformed.
+#[must_use]
+pub fn split_batch<'a>(
+    rows: &'a [Row],
+    data: &Bytes,
+) -> Option<impl Iterator<Item = (Row, Bytes)> + use<'a>> {
+    let (mut rest, len) = (data.clone(), rows.iter().map(|row| row.len as usize).sum::<usize>());
+    (rows.len() <= ROWS_MAX && len == data.len())
+        .then(|| rows.iter().map(move |row| (*row, rest.split_to(row.len as usize))))
 }
 
 /// Is answered after a quorum has confirmed the leader.
@@ -143,6 +194,10 @@ pub enum Query {
     /// The files that have no name.
     Orphans,
     FreeBytes,
+    /// Is answered with [`Answer::Extents`]. Since version 4.
+    Notes {
+        file: FileId,
+    },
 }
 
 /// See [`Request`].
@@ -168,6 +223,32 @@ pub enum Call {
     /// redirects.
     #[allow(missing_docs, reason = "as in the query")]
     LocalRead { file: FileId, offset: u64, len: u32, at_least: Position },
+    /// Asks the replica on the client's host for a [`Permit`], under the same conditions as a local read. Since version 4.
+    #[allow(missing_docs, reason = "as in the permit")]
+    AskPermit { file: FileId, zone: u64, at_least: Position },
+}
+
+/// Lets a client read one [zone](super::sums::ZONE_SPAN) of a file from the replica's own files. Their descriptors travel beside it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Permit {
+    /// The file.
+    pub file: FileId,
+    /// The files may be read once they have this entry.
+    pub floor: u64,
+    /// The size of the file.
+    pub size_bytes: u64,
+    /// What the [board](super::board) showed. Any change revokes the permit.
+    pub generations: [u64; 2],
+    /// The replica to which the file's stamp is bound.
+    pub replica: ReplicaId,
+    /// Where the board has that stamp.
+    pub stamp_slot: u64,
+    /// The first stamp of the store's next run.
+    pub stamps_end: u64,
+    /// Of the checksum file.
+    pub layout: Layout,
+    /// Of the zone's regions.
+    pub forms: Forms,
 }
 
 /// An agreed entry of the journal.
@@ -185,7 +266,9 @@ impl Call {
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
-            Self::Change { change: Change::Write { data, .. }, .. } => data.len(),
+            Self::Change { change: Change::Write { data, .. } | Change::Writes { data, .. }, .. } => {
+                data.len()
+            }
             Self::Query(Query::Read { len, .. }) | Self::LocalRead { len, .. } => *len as usize,
             _ => 0,
         }
@@ -248,6 +331,9 @@ pub enum Answer {
     Extents(Vec<Range<u64>>),
     Orphans(Vec<FileId>),
     FreeBytes(u64),
+    Permit(Box<Permit>),
+    /// The outcome of each row of a batch: whether it has the note that it asked for, or why it was refused.
+    Rows(Vec<Result<bool, Refusal>>),
 }
 
 /// Of a call that changed nothing.

@@ -4,11 +4,13 @@
 //! learns from the nodes that touch it, and refuses a node only once it knows of that node's fence.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 
 use super::SimNode;
 use super::dir::Inode;
+use super::operation::Operation;
 use super::rng::Rng;
 use super::state::State;
 use crate::Run;
@@ -23,6 +25,7 @@ pub(super) struct LateWrite {
     pub(super) file: Inode,
     pub(super) offset: u64,
     pub(super) data: Bytes,
+    pub(super) is_noted: bool,
 }
 
 #[derive(Default)]
@@ -35,6 +38,8 @@ pub(super) struct Fences {
     pub(super) late: Vec<LateWrite>,
     /// Late writes that were refused.
     pub(super) refused: u64,
+    /// As on RADOS, dropping a note does nothing, and zeroing a range removes the notes that it touches.
+    pub(super) notes: BTreeMap<Inode, Vec<Range<u64>>>,
 }
 
 impl Fences {
@@ -54,6 +59,23 @@ impl Fences {
         self.fenced.get(&node).is_none_or(|fence| *fence > *known)
     }
 
+    fn note(&mut self, file: Inode, offset: u64, data: &[u8]) {
+        self.notes.entry(file).or_default().push(offset..offset + data.len() as u64);
+    }
+
+    pub(super) fn keep_notes_after(&mut self, done: &Operation) {
+        match done {
+            Operation::Write { file, offset, data, is_noted: true } => self.note(file.inode(), *offset, data),
+            Operation::Punch { file, offset, len } if let Some(notes) = self.notes.get_mut(&file.inode()) => {
+                let rests = |note: &Range<u64>| {
+                    [note.start..note.end.min(*offset), note.start.max(offset + len)..note.end]
+                };
+                *notes = notes.iter().flat_map(rests).filter(|rest| !rest.is_empty()).collect();
+            }
+            _ => {}
+        }
+    }
+
     /// Lets some late writes arrive, after an operation that `touched` a file or not.
     pub(super) fn deliver_some(&mut self, state: &mut State, touched: Option<Inode>, rng: &mut Rng) {
         let arrives = |write: &mut LateWrite| {
@@ -65,6 +87,9 @@ impl Fences {
             } else if state.has_file(write.file) {
                 let seq = state.next_seq();
                 state.file_mut(write.file).write(seq, write.offset, &write.data, || true);
+                if write.is_noted {
+                    self.note(write.file, write.offset, &write.data);
+                }
             }
         }
     }

@@ -26,7 +26,7 @@ pub(super) enum Operation {
     SyncDir { dir: SimDir },
     Read { file: SimFile, offset: u64, len: usize },
     NextData { file: SimFile, offset: u64 },
-    Write { file: SimFile, offset: u64, data: Bytes },
+    Write { file: SimFile, offset: u64, data: Bytes, is_noted: bool },
     Sync { file: SimFile },
     SetLen { file: SimFile, len: u64 },
     Extend { file: SimFile, len: u64 },
@@ -142,7 +142,7 @@ impl Operation {
     /// Blocks that it would take.
     fn blocks_needed(&self, state: &State) -> u64 {
         match self {
-            Self::Write { file, offset, data } => {
+            Self::Write { file, offset, data, .. } => {
                 state.file(file.inode()).missing_blocks(*offset, data.len() as u64)
             }
             Self::SetByte { file, offset, .. } => state.file(file.inode()).missing_blocks(*offset, 1),
@@ -155,7 +155,7 @@ impl Operation {
 
     /// Refuses what cannot be done, before anything is changed.
     pub(super) fn check(&self, state: &State) -> Result<()> {
-        if let Self::Write { file, offset, data } = self {
+        if let Self::Write { file, offset, data, .. } = self {
             if !state.is_buffered {
                 assert_aligned(*offset, data.len());
             }
@@ -186,7 +186,7 @@ impl Operation {
             Self::RemoveDir { path } => state.remove_dir(path),
             Self::Link { from, to } => state.link(from, to),
             Self::Rename { from, to } => state.rename(from, to),
-            Self::Write { file, offset, data } => {
+            Self::Write { file, offset, data, .. } => {
                 let seq = state.next_seq();
                 state.file_mut(file.inode()).write(seq, *offset, data, survives);
                 Ok(())

@@ -299,7 +299,7 @@ impl Storage for SimStorage {
     }
 
     async fn write(&self, file: &SimFile, offset: u64, data: Bytes) -> Result<()> {
-        self.unit(Operation::Write { file: file.clone(), offset, data }).await
+        self.unit(Operation::Write { file: file.clone(), offset, data, is_noted: false }).await
     }
 
     async fn sync(&self, file: &SimFile) -> Result<()> {
@@ -357,6 +357,11 @@ impl Storage for SimStorage {
         if self.capabilities().fence { self.unit(Operation::LearnFences).await } else { Ok(()) }
     }
 
+    async fn notes(&self, file: &SimFile) -> Result<Vec<std::ops::Range<u64>>> {
+        self.read(file, 0, 1).await?;
+        Ok(self.world.borrow().fences.notes.get(&file.inode()).cloned().unwrap_or_default())
+    }
+
     async fn enforce_fences(&self, file: &SimFile) -> Result<()> {
         self.read(file, 0, 1).await.map(drop)
     }
@@ -364,6 +369,10 @@ impl Storage for SimStorage {
 
 /// Writes are whole blocks here, as guests of the simulation make them. Nothing is ever cached.
 impl VolumeStorage for SimStorage {
+    async fn write_noted(&self, file: &SimFile, offset: u64, data: Bytes) -> Result<bool> {
+        self.unit(Operation::Write { file: file.clone(), offset, data, is_noted: true }).await.map(|()| true)
+    }
+
     async fn extend(&self, file: &SimFile, len: u64) -> Result<()> {
         self.unit(Operation::Extend { file: file.clone(), len }).await
     }

@@ -134,12 +134,13 @@ impl World {
         let stopped: Vec<_> = ids.iter().filter_map(|id| self.in_flight.remove(id)).collect();
         for in_flight in &stopped {
             match &in_flight.operation {
-                Operation::Write { file, offset, data } if self.state.capabilities.fence => {
+                Operation::Write { file, offset, data, is_noted } if self.state.capabilities.fence => {
                     self.fences.late.push(LateWrite {
                         node,
                         file: file.inode(),
                         offset: *offset,
                         data: data.clone(),
+                        is_noted: *is_noted,
                     });
                 }
                 operation if operation.file().is_none_or(|file| self.admits(node, file)) => {
@@ -297,7 +298,11 @@ impl World {
                 Ok(Answer::Count(FREE_BYTES_UNKNOWN))
             }
             Operation::FreeBytes => Ok(Answer::Count(self.state.free_bytes())),
-            _ => operation.change(&mut self.state, || true).map(|()| Answer::Unit),
+            _ => {
+                operation.change(&mut self.state, || true)?;
+                self.fences.keep_notes_after(operation);
+                Ok(Answer::Unit)
+            }
         }
     }
 
@@ -315,7 +320,7 @@ impl World {
     fn fail(&mut self, node: SimNode, operation: &Operation, submitted_at: u64, error: &StorageError) {
         let rng = &mut self.rng;
         match operation {
-            Operation::Write { file, offset, data } => {
+            Operation::Write { file, offset, data, .. } => {
                 let seq = self.state.next_seq();
                 // Out of space shows in the middle of a write; a medium error may show anywhere.
                 let full = matches!(error, StorageError::NoSpace { .. });

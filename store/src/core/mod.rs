@@ -27,7 +27,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use csnap_proto::Name;
-use csnap_storage::replicated::protocol::{FileId, Reply, Request, SessionId};
+use csnap_storage::Fate;
+use csnap_storage::replicated::protocol::{Change, FileId, Reply, Request, SessionId};
 
 use self::applying::{Applying, Checkpointed};
 pub use self::consensus::RaftMessage;
@@ -119,6 +120,8 @@ pub enum Output {
     },
     /// Jobs run at the same time, and each ends in an [`Input::Done`].
     Start(Job),
+    /// Every permit for direct reads must be revoked before a later job begins.
+    Revoke,
     /// For the log.
     Note(String),
     /// The disk has failed. From now on the store only reports the failure, until the shell reopens the disk with a new [`Store`].
@@ -231,6 +234,12 @@ impl Store {
         self.lower.turn.condition()
     }
 
+    /// The last entry that the data files have, for the board.
+    #[must_use]
+    pub fn applied(&self) -> u64 {
+        self.lower.applying.applied()
+    }
+
     /// The group as this replica sees it. Before the replica has a copy, it knows only its configuration.
     #[must_use]
     pub fn view(&self) -> View {
@@ -336,7 +345,7 @@ impl Store {
                 lower.consensus.on_raft(&mut lower.turn, from, message, is_full);
                 serving.redirect_clients(&mut lower.turn, &mut lower.consensus);
             }
-            Body::State(bytes) => repair.on_state(lower, from, &bytes),
+            Body::State(bytes) | Body::NotedState(bytes) => repair.on_state(lower, from, &bytes),
             Body::Fetched { id, piece, .. } if !lower.turn.is_resyncing() => {
                 repair.on_repair_fetched(&lower.turn, &lower.consensus, from, id, piece)
             }
@@ -368,6 +377,7 @@ impl Store {
             Done::Examined { id, answer } => {
                 serving.on_examined(lower, id, answer.expect("every file can be examined"))
             }
+            Done::Permit { id, permit } => serving.on_permit(lower, id, permit),
             Done::Checkpointed => self.on_checkpointed(),
             Done::Shown => lower.turn.output(Output::Stopped),
             Done::Measured(free_bytes) => lower.consensus.gauge_mut().on_measured(free_bytes),
@@ -402,6 +412,10 @@ impl Store {
             self.lower.turn.note("the replica is incomplete, so its directory is not left as a pool");
         } else if self.has_undecided_changes && !Flaw::ShowUndecided.is_on() {
             self.lower.turn.note("no leader has confirmed the journal's last writes, so the directory is not left as a pool; if the other replicas are lost, run csnap store recover");
+        } else if self.state().has_notes() {
+            self.lower.turn.note(
+                "the server has not recorded the last first writes, so the directory is not left as a pool",
+            );
         } else {
             return self.lower.turn.output(Output::Start(Job::Show(self.state().names.clone())));
         }
@@ -477,9 +491,13 @@ impl Store {
         let mut is_effective = false;
         match command {
             Some(Command::Change { session, number, answered, change }) => {
+                // What follows a fence may be a successor's data.
+                if matches!(change, Some(Change::Fence { fate: Fate::Lost, .. })) {
+                    self.lower.turn.output(Output::Revoke);
+                }
                 let applied = self.lower.turn.state_mut().apply(session, number, answered, change);
                 is_effective = applied.is_new && matches!(applied.outcome, Some(Ok(_)));
-                if let Some((file, effect)) = applied.effect {
+                for (file, effect) in applied.effects {
                     copy_again(&mut self.lower.turn, file, &effect.bytes());
                     self.lower.applying.on_effect(entry.index, file, effect);
                 }

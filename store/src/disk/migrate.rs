@@ -12,15 +12,17 @@ use csnap_storage::replicated::protocol::FileId;
 use csnap_storage::{Access, BLOCK_BYTES, VolumeStorage};
 
 use super::checkpoint::{self, DAMAGED, Stored};
-use super::checksums::{self, Layout, REGION_SPAN, SECTORS_PER_REGION, UNKNOWN, bytes_of, sum_of};
 use super::journal::Scanned;
 use super::main::{FILES, SUMS, edges_of, path_of, read_exact};
 use super::progress::{Progress, ProgressFile};
-use super::written::{Form, Written, WrittenFile};
+use super::written::{Written, WrittenFile};
 use super::{Checkpoint, Disk, DiskError, Result, if_found, open_or_create, private, sync_dir};
 use crate::canary::Flaw;
 use crate::message::Condition;
 use crate::{BLOCK, ReplicaId, len_of};
+use csnap_storage::replicated::sums::{
+    self as checksums, Form, Layout, REGION_SPAN, SECTORS_PER_REGION, UNKNOWN, bytes_of, sum_of,
+};
 
 const NEW: &str = ".new";
 
@@ -101,7 +103,7 @@ async fn convert_files<S: VolumeStorage>(
 ) -> Result<Written> {
     // A crash may have torn the blocks that the journal changes in part, and format 1 cannot tell that from damage.
     let (mut later, mut torn) = (state.clone(), BTreeSet::new());
-    for (file, effect) in journal.entries.iter().filter_map(|(_, entry)| later.replay(entry)) {
+    for (file, effect) in journal.entries.iter().flat_map(|(_, entry)| later.replay(entry)) {
         torn.extend(edges_of(&effect).map(|at| (file, at)));
     }
     let mut written = Written::default();

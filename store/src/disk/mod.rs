@@ -11,7 +11,6 @@
 
 pub(crate) mod ballast;
 mod checkpoint;
-mod checksums;
 pub mod journal;
 mod main;
 mod migrate;
@@ -25,14 +24,15 @@ mod written;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use csnap_proto::Name;
-use csnap_storage::replicated::protocol::{Answer, FileId};
+use csnap_storage::replicated::board::Board;
+use csnap_storage::replicated::protocol::{Answer, FileId, Permit};
 use csnap_storage::{Access, StorageError, VolumeStorage};
 
-pub use self::checkpoint::{Checkpoint, Head, Shape, pool_of, term_of};
-pub use self::checksums::sum_of;
+pub use self::checkpoint::{Checkpoint, Encoded, Head, Shape, pool_of, term_of};
 use self::journal::Scanned;
 pub use self::main::Blocks;
 use self::main::Main;
@@ -41,6 +41,7 @@ use self::progress::ProgressFile;
 pub use self::recover::{Remains, Survivor, follows_recovery};
 use crate::message::{Entry, Piece};
 use crate::state::{Effect, Names, PRIVATE};
+pub use csnap_storage::replicated::sums::sum_of;
 
 /// Why a replica cannot use its directory.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -89,8 +90,10 @@ pub enum Job {
     Read { id: u64, file: FileId, bytes: Range<u64> },
     /// Finds a file's extents in a range, or else its allocated bytes.
     Examine { id: u64, file: FileId, extents: Option<(Range<u64>, usize)> },
+    /// Prepares a permit for direct reads of one zone.
+    Permit { id: u64, file: FileId, zone: u64 },
     /// Syncs the main store, and then stores this checkpoint.
-    Checkpoint(Bytes),
+    Checkpoint(Encoded),
     /// Makes the directory an ordinary pool with these names.
     Show(Names),
     /// Measures the free space, and drops or restores the ballast.
@@ -117,6 +120,11 @@ pub enum Done {
     Examined {
         id: u64,
         answer: Option<Answer>,
+    },
+    /// `None` if the file cannot be read directly.
+    Permit {
+        id: u64,
+        permit: Option<Permit>,
     },
     Checkpointed,
     Shown,
@@ -195,6 +203,16 @@ impl<S: VolumeStorage> Disk<S> {
         self.main.evict(file).await;
     }
 
+    /// Keeps clients informed through this board. Call it before the first job.
+    pub fn use_board(&self, board: Arc<Board>) {
+        self.main.use_board(board);
+    }
+
+    /// The data and the checksums of a file, open for reading only. They go with a permit, and must be opened after it was prepared.
+    pub async fn open_to_lend(&self, file: FileId) -> Option<[S::File; 2]> {
+        self.main.open_to_lend(file).await
+    }
+
     /// Does a job.
     pub async fn perform(&self, job: Job) -> Done {
         self.try_perform(job).await.unwrap_or_else(Done::Failed)
@@ -232,6 +250,7 @@ impl<S: VolumeStorage> Disk<S> {
                 };
                 Done::Examined { id, answer: Some(answer) }
             }
+            Job::Permit { id, file, zone } => Done::Permit { id, permit: self.main.permit(file, zone) },
             Job::Checkpoint(bytes) => Box::pin(self.checkpoint(&bytes)).await.map(|()| Done::Checkpointed)?,
             Job::Show(names) => {
                 Box::pin(self.main.make_plain(names.sizes())).await?;
@@ -244,20 +263,18 @@ impl<S: VolumeStorage> Disk<S> {
         })
     }
 
-    async fn checkpoint(&self, of_core: &[u8]) -> Result<()> {
+    async fn checkpoint(&self, of_core: &Encoded) -> Result<()> {
         if self.has_remains.get() {
             self.hide_remains().await?;
             migrate::discard(&self.storage).await?;
         }
-        let delta = of_core.strip_prefix(checkpoint::DELTA_TAG);
         let (synced, serial) =
-            (self.main.sync_all(delta.is_none()).await?, self.progress.get().checkpoint + 1);
-        self.tail.set(Some(match delta {
-            Some(delta) => {
-                let tail = self.tail.get().expect("the first checkpoint is whole");
-                checkpoint::append(&self.storage, tail, &[delta, &synced.written].concat()).await?
-            }
-            None => checkpoint::write(&self.storage, of_core, serial, &synced.written).await?,
+            (self.main.sync_all(!of_core.is_delta).await?, self.progress.get().checkpoint + 1);
+        self.tail.set(Some(if of_core.is_delta {
+            let tail = self.tail.get().expect("the first checkpoint is whole");
+            checkpoint::append(&self.storage, tail, &of_core.body(&synced.written)).await?
+        } else {
+            checkpoint::write(&self.storage, of_core, serial, &synced.written).await?
         }));
         self.progress.rewrite(serial).await?;
         self.main.on_checkpointed(synced);

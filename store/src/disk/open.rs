@@ -144,7 +144,8 @@ impl<S: VolumeStorage> Disk<S> {
         }
         migrate::correct_commit(&mut scan.journal);
         let journal = scan.end.max(reached);
-        self.use_files(written, Progress { id, starts: known.starts + 1, checkpoint: serial, journal });
+        let starts = known.starts.max(written.last_run()) + 1;
+        self.use_files(written, Progress { id, starts, checkpoint: serial, journal });
         let damaged_files = self.main.damaged_files().await?;
         if let Some(file) = damaged_files.first() {
             let [data, sums] = [FILES, SUMS].map(|dir| main::path_of(dir, *file));

@@ -88,8 +88,9 @@ impl<S: VolumeStorage> Survivor<S> {
         }
     }
 
-    /// Recovers it as the group `group`, which must be random, and leaves the directory as an ordinary pool. `unix_seconds` is the
-    /// present time. After an interruption the replica serves nothing of what it holds until it is recovered again.
+    /// Recovers it as the group `group`, which must be random, and leaves the directory as an ordinary pool unless the replica
+    /// holds notes, which such a pool cannot show. `unix_seconds` is the present time.
+    /// After an interruption the replica serves nothing of what it holds until it is recovered again.
     ///
     /// # Errors
     /// If the disk fails.
@@ -111,7 +112,7 @@ impl<S: VolumeStorage> Survivor<S> {
             disk.main.accept(file).await?;
         }
         for entries in scan.journal.entries.chunks(256) {
-            let effects = entries.iter().filter_map(|(_, entry)| state.replay(entry)).collect();
+            let effects = entries.iter().flat_map(|(_, entry)| state.replay(entry)).collect();
             disk.main.apply(effects, true).await?;
         }
         disk.main.keep(&state.names.sizes().map(|(file, _)| file).collect()).await?;
@@ -131,6 +132,9 @@ impl<S: VolumeStorage> Survivor<S> {
             whole_from: 0,
         };
         disk.checkpoint(&head.encode(&state)).await?;
+        if state.has_notes() {
+            return Ok(());
+        }
         disk.main.make_plain(state.names.sizes()).await?;
         Ok(view::show(&disk.storage, &state.names).await?)
     }

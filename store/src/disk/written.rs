@@ -5,20 +5,20 @@
 use std::ops::Range;
 
 use csnap_storage::replicated::protocol::FileId;
+use csnap_storage::replicated::sums::{Form, Forms, Layout, REGION_SPAN, STAMPS_PER_RUN, ZONE_REGIONS};
 use serde::{Deserialize, Serialize};
 
-use super::checksums::{Layout, REGION_SPAN};
 use crate::tracked::{Delta, Tracked};
 
 /// See the module.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Written {
     pub(super) files: Tracked<FileId, WrittenFile>,
-    /// By file, and by the region's number divided by 64.
-    words: Tracked<(FileId, u64), Word>,
+    /// By file and zone.
+    zones: Tracked<(FileId, u64), Forms>,
 }
 
-pub(super) type WrittenDelta = (Delta<FileId, WrittenFile>, Delta<(FileId, u64), Word>);
+pub(super) type WrittenDelta = (Delta<FileId, WrittenFile>, Delta<(FileId, u64), Forms>);
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct WrittenFile {
@@ -27,29 +27,19 @@ pub(super) struct WrittenFile {
     pub(super) layout: Layout,
 }
 
-/// A bit for each of 64 regions.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Word {
-    written: u64,
-    paged: u64,
-}
-
-/// Where a written region has its checksums.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Form {
-    /// In its list, unless the list says that they have moved.
-    List,
-    Page,
-}
-
 impl Written {
     /// Sets a file's regions from `64 * word` on as written, with their checksums in pages. `regions` has a bit for each.
     pub(super) fn set_paged(&mut self, file: FileId, word: u64, regions: u64) {
-        self.words.insert((file, word), Word { written: regions, paged: regions });
+        self.zones.insert((file, word), Forms { written: regions, paged: regions });
     }
 
     pub(super) fn data_bytes(&self) -> u64 {
-        self.words.values().map(|word| u64::from(word.written.count_ones()) * REGION_SPAN).sum()
+        self.zones.values().map(|word| u64::from(word.written.count_ones()) * REGION_SPAN).sum()
+    }
+
+    /// The run of the store that has written the newest stamp.
+    pub(super) fn last_run(&self) -> u64 {
+        self.files.values().map(|file| file.stamp / STAMPS_PER_RUN).max().unwrap_or(0)
     }
 
     pub(super) fn layout(&self, file: FileId) -> Layout {
@@ -58,51 +48,54 @@ impl Written {
 
     /// `None` for a region that is not written.
     pub(super) fn form(&self, file: FileId, region: u64) -> Option<Form> {
-        let (word, bit) = (self.words.get(&(file, region / 64))?, 1 << (region % 64));
-        (word.written & bit != 0).then_some(if word.paged & bit == 0 { Form::List } else { Form::Page })
+        self.forms(file, region / ZONE_REGIONS).of(region)
+    }
+
+    pub(super) fn forms(&self, file: FileId, zone: u64) -> Forms {
+        self.zones.get(&(file, zone)).copied().unwrap_or_default()
     }
 
     /// The written ones of these regions.
     pub(super) fn regions(&self, file: FileId, regions: Range<u64>) -> impl Iterator<Item = u64> {
-        let set = |(&(_, at), &Word { written, .. }): (&(FileId, u64), &Word)| {
+        let set = |(&(_, at), &Forms { written, .. }): (&(FileId, u64), &Forms)| {
             (0..64).filter(move |bit| written >> bit & 1 == 1).map(move |bit| at * 64 + bit)
         };
-        let all = self.words.range((file, regions.start / 64)..=(file, u64::MAX)).flat_map(set);
+        let all = self.zones.range((file, regions.start / ZONE_REGIONS)..=(file, u64::MAX)).flat_map(set);
         all.skip_while(move |region| *region < regions.start).take_while(move |region| *region < regions.end)
     }
 
     pub(super) fn add(&mut self, file: FileId, region: u64, form: Form) {
-        let word = self.words.or_default((file, region / 64));
+        let word = self.zones.or_default((file, region / ZONE_REGIONS));
         word.written |= 1 << (region % 64);
         word.paged |= u64::from(form == Form::Page) << (region % 64);
     }
 
-    /// Returns whether any of the regions was written.
-    pub(super) fn remove(&mut self, file: FileId, regions: Range<u64>) -> bool {
+    /// Returns those of the regions that were written.
+    pub(super) fn remove(&mut self, file: FileId, regions: Range<u64>) -> Vec<u64> {
         let used = Vec::from_iter(self.regions(file, regions));
         for region in &used {
-            let word = self.words.or_default((file, region / 64));
+            let word = self.zones.or_default((file, region / ZONE_REGIONS));
             word.written &= !(1 << (region % 64));
             word.paged &= word.written;
             if word.written == 0 {
-                self.words.remove(&(file, region / 64));
+                self.zones.remove(&(file, region / ZONE_REGIONS));
             }
         }
-        !used.is_empty()
+        used
     }
 
     pub(super) fn remove_file(&mut self, file: FileId) {
         self.files.remove(&file);
-        self.words.remove_if((file, 0)..=(file, u64::MAX), |_| true);
+        self.zones.remove_if((file, 0)..=(file, u64::MAX), |_| true);
     }
 
     pub(super) fn take_delta(&mut self) -> WrittenDelta {
-        (self.files.take_delta(), self.words.take_delta())
+        (self.files.take_delta(), self.zones.take_delta())
     }
 
-    pub(super) fn apply_delta(&mut self, (files, words): WrittenDelta) {
+    pub(super) fn apply_delta(&mut self, (files, zones): WrittenDelta) {
         self.files.apply_delta(files);
-        self.words.apply_delta(words);
+        self.zones.apply_delta(zones);
     }
 }
 
@@ -116,7 +109,7 @@ mod tests {
         [0, 63, 64, 200].into_iter().for_each(|region| written.add(7, region, Form::Page));
         written.add(8, 1, Form::List);
         assert!(written.regions(7, 1..u64::MAX).eq([63, 64, 200]));
-        assert!(written.remove(7, 63..200) && !written.remove(7, 1..200));
+        assert!(!written.remove(7, 63..200).is_empty() && written.remove(7, 1..200).is_empty());
         written.add(7, 63, Form::List);
         assert_eq!(
             [0, 63, 64].map(|region| written.form(7, region)),

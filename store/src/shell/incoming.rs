@@ -2,13 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use csnap_proto::{Caller, Role};
+use csnap_storage::posix::PosixFile;
 use csnap_storage::replicated::frame::Frames;
-use csnap_storage::replicated::protocol::{Call, Hello, PIECE_BYTES, Party, Reply, Request, VERSION};
+use csnap_storage::replicated::protocol::{
+    Call, Hello, PIECE_BYTES, Party, ROWS_MAX, Refusal, Reply, Request, Row, VERSION,
+};
 use csnap_storage::replicated::wire::{self, FRAME_BYTES_MAX, Reader, Writer};
+use csnap_storage::replicated::{Lender, SharedBoard};
 use csnap_transport::users::LocalPeer;
 use csnap_transport::{Complaints, Hall, Stream, Tls, tcp};
 use tokio::net::{TcpListener, TcpStream};
@@ -56,6 +61,8 @@ pub(super) struct Connection {
     unsent: Unsent,
     /// The peer is a client over TCP, so it gets [`Reply::Pool`].
     wants_pool: bool,
+    /// Takes the files that go with permits.
+    lender: Option<Lender>,
 }
 
 impl Connection {
@@ -66,6 +73,17 @@ impl Connection {
     pub(super) fn push(&mut self, request: Option<u64>, message: &impl serde::Serialize) {
         self.unsent.0.push(message);
         self.unsent.1.extend(request.and_then(|request| self.unanswered.remove(&request)));
+    }
+
+    /// Sends the files of a permit, and queues the reply. Without the files, it refuses the permit.
+    pub(super) fn lend(&mut self, reply: Reply, files: Option<[PosixFile; 2]>) {
+        let Reply::OutcomeAt(id, permit, position) = reply else { unreachable!("a permit has a position") };
+        let is_lent =
+            self.lender.as_ref().zip(files).is_some_and(|(lender, files)| lender.lend(&files).is_ok());
+        self.push(
+            Some(id),
+            &Reply::OutcomeAt(id, if is_lent { permit } else { Err(Refusal::Invalid) }, position),
+        );
     }
 
     pub(super) fn tell_pool(&mut self, pool: &Reply) {
@@ -84,22 +102,28 @@ impl Connection {
 #[derive(Clone)]
 struct Door {
     tls: Option<Tls>,
+    board: Rc<SharedBoard>,
     events: mpsc::Sender<Event>,
     client_memory: Arc<Semaphore>,
     local_read_memory: Arc<Semaphore>,
     peer_memory: Arc<Semaphore>,
 }
 
-pub(super) async fn accept(listener: TcpListener, tls: Option<Tls>, events: mpsc::Sender<Event>) {
+pub(super) async fn accept(
+    listener: TcpListener,
+    tls: Option<Tls>,
+    board: Rc<SharedBoard>,
+    events: mpsc::Sender<Event>,
+) {
     let door = Door {
         tls,
+        board,
         events,
         client_memory: Semaphore::new(CLIENT_BYTES).into(),
         local_read_memory: Semaphore::new(LOCAL_READ_BYTES).into(),
         peer_memory: Semaphore::new(PEER_BYTES).into(),
     };
-    let (hall, complaints) =
-        (Hall::default(), std::rc::Rc::new(std::cell::RefCell::new(Complaints::default())));
+    let (hall, complaints) = (Hall::default(), Rc::new(std::cell::RefCell::new(Complaints::default())));
     for conn in 0.. {
         let Ok((stream, from)) = listener.accept().await else {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -149,7 +173,7 @@ impl Door {
             Some(Role::Operator) if party != Party::Peer => Ok(()),
             Some(role) => Err(format!("a certificate with the role {role} has no access")),
         };
-        let Ok(greeted) = wire::accept(stream, judge).await else { return Ok(None) };
+        let Ok(greeted) = wire::accept(stream, &self.board, judge).await else { return Ok(None) };
         greeted.map(|(party, reader, writer)| Some((party, caller, reader, writer)))
     }
 
@@ -159,7 +183,7 @@ impl Door {
         party: Party,
         caller: Option<Caller>,
         reader: Reader,
-        writer: Writer,
+        mut writer: Writer,
     ) {
         if party == Party::Peer {
             let _ = self.read_peer(reader, caller).await;
@@ -172,7 +196,13 @@ impl Door {
             .events
             .send(Event::Opened(
                 conn,
-                Connection { queue, unanswered: BTreeMap::new(), unsent: Unsent::default(), wants_pool },
+                Connection {
+                    queue,
+                    unanswered: BTreeMap::new(),
+                    unsent: Unsent::default(),
+                    wants_pool,
+                    lender: writer.lender.take(),
+                },
             ))
             .await;
         let read = async {
@@ -197,10 +227,11 @@ impl Door {
 
     async fn read_client(&self, conn: ConnId, mut reader: Reader) -> io::Result<()> {
         loop {
-            let (request, _): (Request, _) = reader.next(PIECE_BYTES + REQUEST_BYTES).await?;
-            let is_local = matches!(request.call, Call::LocalRead { .. });
+            let (request, len): (Request, _) =
+                reader.next(PIECE_BYTES + REQUEST_BYTES + ROWS_MAX * size_of::<Row>()).await?;
+            let is_local = matches!(request.call, Call::LocalRead { .. } | Call::AskPermit { .. });
             let budget = if is_local { &self.local_read_memory } else { &self.client_memory };
-            let memory = take(budget, request.call.bytes().min(PIECE_BYTES) + REQUEST_BYTES).await;
+            let memory = take(budget, request.call.bytes().max(len).min(PIECE_BYTES) + REQUEST_BYTES).await;
             self.tell(Input::Request { conn, request }, memory).await;
         }
     }

@@ -8,12 +8,15 @@ mod recover;
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
 use csnap_storage::Storage;
-use csnap_storage::posix::{PosixOptions, PosixStorage};
-use csnap_storage::replicated::protocol::{FILE_BYTES_MAX, Reply};
+use csnap_storage::posix::{PosixFile, PosixOptions, PosixStorage};
+use csnap_storage::replicated::SharedBoard;
+use csnap_storage::replicated::board::Board;
+use csnap_storage::replicated::protocol::{Answer, FILE_BYTES_MAX, Reply};
 use csnap_transport::Tls;
 use futures_util::StreamExt;
 use futures_util::future::{FutureExt, LocalBoxFuture};
@@ -49,6 +52,8 @@ const REOPEN_FREE_BYTES: u64 = 64 << 20;
 const EVENTS_MAX: usize = 1024;
 
 type Opened = (Rc<Disk<PosixStorage>>, Store);
+/// A reply with a permit, and the files that must precede it.
+type Loan = (ConnId, Reply, Option<[PosixFile; 2]>);
 
 /// Runs a store until `shutdown` ends. It fails if it cannot start; a disk that fails later does not end it.
 ///
@@ -72,6 +77,7 @@ async fn run_until(config: StoreConfig, shutdown: impl Future<Output = ()>) -> a
     }
     let address = config.address();
     let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
+    let board = Rc::new(SharedBoard::new().context("cannot create shared memory")?);
     let serve = async {
         let until = Instant::now() + LOCK_WITHIN;
         let (disk, store) = loop {
@@ -84,9 +90,21 @@ async fn run_until(config: StoreConfig, shutdown: impl Future<Output = ()>) -> a
         };
         info!("the store of {} listens on {address}, at entry {}", config.node, store.state().index);
         let (events, queue) = mpsc::channel(EVENTS_MAX);
-        spawn_local(incoming::accept(listener, tls.clone(), events.clone()));
+        spawn_local(incoming::accept(listener, tls.clone(), Rc::clone(&board), events.clone()));
         let (connections, jobs, peers) = (BTreeMap::new(), FuturesUnordered::new(), Peers::new(tls, events));
-        let daemon = Daemon { config, store, disk: Some(disk), jobs, connections, peers, announced: None };
+        let (board, lending) = (Arc::clone(&board.board), FuturesUnordered::new());
+        disk.use_board(Arc::clone(&board));
+        let daemon = Daemon {
+            config,
+            store,
+            disk: Some(disk),
+            jobs,
+            connections,
+            peers,
+            announced: None,
+            board,
+            lending,
+        };
         // As a task, it follows a connection's task at once. The runtime would first poll for I/O again.
         let (stop, stopped) = oneshot::channel::<()>();
         let mut serving = spawn_local(daemon.serve(queue, stopped.map(drop)));
@@ -168,6 +186,9 @@ struct Daemon {
     peers: Peers,
     /// What the clients were last told of the pool and its members.
     announced: Option<Reply>,
+    board: Arc<Board>,
+    /// The replies with permits, while their files are being opened.
+    lending: FuturesUnordered<LocalBoxFuture<'static, Loan>>,
 }
 
 impl Daemon {
@@ -195,9 +216,13 @@ impl Daemon {
                     self.store.take_in(Input::Tick);
                 }
                 Some(done) = self.jobs.next() => self.on_done(done),
+                Some((conn, reply, files)) = self.lending.next() => {
+                    self.connections.entry(conn).and_modify(|connection| connection.lend(reply, files));
+                }
                 _ = queue.recv_many(&mut events, EVENTS_MAX) => {}
                 Some((disk, store)) = async { Some(reopening.as_mut()?.await) } => {
                     info!("the replica is open again");
+                    disk.use_board(Arc::clone(&self.board));
                     (self.disk, self.store, reopening) = (Some(disk), store, None);
                     self.connections.clear();
                 }
@@ -276,6 +301,15 @@ impl Daemon {
     fn settle(&mut self) -> bool {
         for output in self.store.settle() {
             match output {
+                Output::Reply {
+                    conn,
+                    reply: ref reply @ Reply::OutcomeAt(_, Ok(Answer::Permit(ref permit)), _),
+                } => {
+                    let Some(disk) = self.disk.clone() else { continue };
+                    let (file, reply) = (permit.file, reply.clone());
+                    self.lending
+                        .push(async move { (conn, reply, disk.open_to_lend(file).await) }.boxed_local());
+                }
                 Output::Reply { conn, reply } => {
                     let id = if let Reply::Outcome(id, _) | Reply::OutcomeAt(id, ..) = reply {
                         Some(id)
@@ -306,6 +340,7 @@ impl Daemon {
                     };
                     self.jobs.push(perform.boxed_local());
                 }
+                Output::Revoke => self.board.revoke_all(),
                 Output::Note(text) => info!("{text}"),
                 Output::Failed(why) => {
                     error!("this replica leaves the quorum, and opens its directory again: {why}");
@@ -316,6 +351,7 @@ impl Daemon {
                 Output::Agreed { .. } => {}
             }
         }
+        self.board.set_applied(self.store.applied());
         // Followers hear that a write is agreed no later than its client does.
         self.peers.flush();
         self.connections.values_mut().for_each(Connection::flush);

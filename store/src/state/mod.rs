@@ -6,6 +6,7 @@ mod delta;
 mod local;
 mod members;
 mod names;
+mod notes;
 mod sessions;
 
 use core::net::SocketAddr;
@@ -14,7 +15,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use csnap_proto::Name;
 use csnap_storage::replicated::protocol::{
-    Answer, Change, FILE_BYTES_MAX, FileId, Outcome, Refusal, SessionId,
+    Answer, Change, FILE_BYTES_MAX, FileId, Outcome, Refusal, Row, SessionId, split_batch,
 };
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +26,7 @@ pub(crate) use self::local::{
 };
 pub use self::members::{GroupChange, Member, Members};
 pub use self::names::{Named, Names, PRIVATE};
+pub(crate) use self::notes::Notes;
 pub(crate) use self::sessions::SESSIONS_MAX;
 use self::sessions::{Sessions, Turn};
 use crate::ReplicaId;
@@ -64,7 +66,9 @@ impl Command {
 
     fn data(&mut self) -> Option<&mut Bytes> {
         match self {
-            Self::Change { change: Some(Change::Write { data, .. }), .. } => Some(data),
+            Self::Change {
+                change: Some(Change::Write { data, .. } | Change::Writes { data, .. }), ..
+            } => Some(data),
             _ => None,
         }
     }
@@ -106,6 +110,9 @@ impl Effect {
     }
 }
 
+/// What one entry does to the main store.
+pub type Effects = Vec<(FileId, Effect)>;
+
 /// What came of a client's entry.
 #[derive(Debug, Default)]
 pub struct Applied {
@@ -113,8 +120,8 @@ pub struct Applied {
     pub outcome: Option<Outcome>,
     /// It took effect now, and not before.
     pub is_new: bool,
-    /// For the main store.
-    pub effect: Option<(FileId, Effect)>,
+    /// For the main store, in order.
+    pub effects: Effects,
 }
 
 /// See the module.
@@ -133,6 +140,9 @@ pub struct State {
     sessions: Sessions,
     /// Replicas differ in it: each forgets and coarsens on its own.
     pub changed: Changed,
+    /// `None` until the first entry that a store of version 3 cannot read. Until then, such a store can open the checkpoint too.
+    #[serde(skip)]
+    pub(crate) notes: Option<Notes>,
     /// Never sent with the rest.
     #[serde(skip)]
     pub(crate) local: Local,
@@ -180,18 +190,25 @@ impl State {
     }
 
     /// Applies the next entry outside a running store.
-    pub(crate) fn replay(&mut self, entry: &Entry) -> Option<(FileId, Effect)> {
+    pub(crate) fn replay(&mut self, entry: &Entry) -> Effects {
         assert_eq!(entry.index, self.index + 1, "entries are applied in order");
         (self.index, self.term) = (entry.index, entry.term);
-        match Command::decode(&entry.command)? {
-            Command::Change { session, number, answered, change } => {
-                self.apply(session, number, answered, change).effect
+        match Command::decode(&entry.command) {
+            Some(Command::Change { session, number, answered, change }) => {
+                return self.apply(session, number, answered, change).effects;
             }
-            Command::Group(change) => {
-                self.members = self.members.changed(&change).ok()?;
-                None
+            Some(Command::Group(change)) if let Ok(members) = self.members.changed(&change) => {
+                self.members = members
             }
+            _ => {}
         }
+        Effects::new()
+    }
+
+    /// Whether some writes have notes that the server may not have recorded yet.
+    #[must_use]
+    pub fn has_notes(&self) -> bool {
+        self.notes.as_ref().is_some_and(|notes| !notes.is_empty())
     }
 
     /// Whether the storage refuses this client.
@@ -221,25 +238,20 @@ impl State {
             Turn::Settled(outcome) => return Applied { outcome: Some(outcome), ..Applied::default() },
             Turn::Early => return Applied::default(),
         }
-        let mut effect = None;
+        let mut effects = Effects::new();
         let outcome =
-            change.ok_or(Refusal::NoSpace).and_then(|change| self.change(session, change, &mut effect));
+            change.ok_or(Refusal::NoSpace).and_then(|change| self.change(session, change, &mut effects));
         self.sessions.remember(session, number, &outcome);
-        Applied { outcome: Some(outcome), is_new: true, effect }
+        Applied { outcome: Some(outcome), is_new: true, effects }
     }
 
-    fn change(
-        &mut self,
-        session: SessionId,
-        change: Change,
-        effect: &mut Option<(FileId, Effect)>,
-    ) -> Outcome {
+    fn change(&mut self, session: SessionId, change: Change, effects: &mut Effects) -> Outcome {
         let (names, orphan) =
             (&mut self.names, |file: Option<FileId>| file.map_or(Answer::Done, Answer::Orphan));
         match change {
             Change::Create { path } => {
                 names.create(&path, self.index)?;
-                *effect = Some((self.index, Effect::Create));
+                effects.push((self.index, Effect::Create));
                 return Ok(Answer::File(self.index));
             }
             Change::CreateDir { path } => names.create_dir(&path)?,
@@ -250,28 +262,54 @@ impl State {
             Change::Free { file } => {
                 if names.free(file) {
                     self.changed.forget_file(file);
-                    *effect = Some((file, Effect::Remove));
+                    self.notes.iter_mut().for_each(|notes| notes.forget_file(file));
+                    effects.push((file, Effect::Remove));
                 }
             }
-            Change::Write { file, offset, data, .. } => {
-                let end = offset.saturating_add(data.len() as u64);
-                names.resize(file, names.size(file)?.max(end))?;
-                *effect = self.touch(file, offset..end, Effect::Write { offset, data });
+            Change::Write { file, offset, data, .. } => self.write(file, offset, data, effects)?,
+            Change::Writes { rows, data } => return self.write_rows(&rows, &data, effects),
+            Change::DropNotes { file, ranges } => {
+                self.notes.get_or_insert_default().drop_exactly(file, &ranges)
             }
             Change::Punch { file, bytes } => {
                 let bytes = bytes.start..bytes.end.min(names.size(file)?);
-                *effect = self.touch(file, bytes.clone(), Effect::Zero(bytes));
+                effects.extend(self.touch(file, bytes.clone(), Effect::Zero(bytes)));
             }
             Change::SetLen { file, len } => {
                 let cut = len..names.size(file)?;
                 names.resize(file, len)?;
-                *effect = self.touch(file, cut, Effect::Resize(len));
+                effects.extend(self.touch(file, cut, Effect::Resize(len)));
             }
             Change::Extend { file, len } => names.resize(file, names.size(file)?.max(len))?,
             Change::Register { run } => self.sessions.register(session, run),
             Change::Fence { run, fate } => self.sessions.fence(run, fate),
         }
         Ok(Answer::Done)
+    }
+
+    fn write(
+        &mut self,
+        file: FileId,
+        offset: u64,
+        data: Bytes,
+        effects: &mut Effects,
+    ) -> Result<(), Refusal> {
+        let end = offset.saturating_add(data.len() as u64);
+        if end > self.names.size(file)? {
+            self.names.resize(file, end)?;
+        }
+        effects.extend(self.touch(file, offset..end, Effect::Write { offset, data }));
+        Ok(())
+    }
+
+    fn write_rows(&mut self, rows: &[Row], data: &Bytes, effects: &mut Effects) -> Outcome {
+        let write = |(row, data): (Row, Bytes)| {
+            self.write(row.file, row.offset, data, effects)?;
+            let notes = self.notes.get_or_insert_default();
+            Ok(!row.is_noted || notes.add(row.file, row.bytes()))
+        };
+        let outcomes = Vec::from_iter(split_batch(rows, data).ok_or(Refusal::Invalid)?.map(write));
+        Ok(if outcomes.iter().all(|row| *row == Ok(true)) { Answer::Done } else { Answer::Rows(outcomes) })
     }
 
     fn touch(&mut self, file: FileId, bytes: Range<u64>, effect: Effect) -> Option<(FileId, Effect)> {

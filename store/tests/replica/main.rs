@@ -110,8 +110,8 @@ fn an_older_journal_is_noticed_even_with_its_own_progress_file() {
 fn a_newer_format_and_a_foreign_directory_are_refused() {
     let newer = Group::new(1).crash();
     let body = newer.peek(".replica/checkpoint").unwrap().slice(16..);
-    let sum = crc32c::crc32c(&[&[4], &body[..]].concat()).to_le_bytes();
-    newer.poke(".replica/checkpoint", 11, &[&[4], &sum[..]].concat()).unwrap();
+    let sum = crc32c::crc32c(&[&[5], &body[..]].concat()).to_le_bytes();
+    newer.poke(".replica/checkpoint", 11, &[&[5], &sum[..]].concat()).unwrap();
     assert_eq!(open(&newer, 0, 1).err(), Some(DiskError::Newer));
     let foreign = SimDisk::new(1);
     foreign.put_file("pool.toml", b"").unwrap();

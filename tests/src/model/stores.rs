@@ -5,14 +5,18 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 
-use csnap_storage::replicated::protocol::{Change, FileId};
+use csnap_storage::replicated::board::Board;
+use csnap_storage::replicated::protocol::{Change, FileId, Row, split_batch};
 use csnap_storage::sim::{AGREED_FILES, SimDisk, SimFile, SimNode, executor};
 use csnap_storage::{Access, Storage};
 use csnap_store::ReplicaId;
 use csnap_store::disk::journal::Hard;
 use csnap_store::message::Entry;
 use csnap_store::state::{Command, GroupChange, PRIVATE};
+
+use crate::process::tenant::Tenancy;
 
 /// The index of the first entry.
 const FIRST: u64 = 2;
@@ -69,6 +73,9 @@ pub struct Stores {
     /// More than a minority was damaged.
     pub(crate) is_overwhelmed: bool,
     pub(crate) backups: BTreeMap<usize, Backup>,
+    /// The board of the store that last ran in each seat.
+    pub(crate) boards: BTreeMap<usize, Arc<Board>>,
+    pub(crate) tenancy: Tenancy,
     /// Processes that the stores refuse, and that run on.
     pub(crate) fenced: BTreeSet<crate::sim::ProcId>,
 }
@@ -144,7 +151,7 @@ impl Stores {
         match Command::decode(&entry.command) {
             Some(Command::Change { change: Some(change), .. }) if is_effective => {
                 let is_fence = matches!(change, Change::Fence { .. });
-                executor::run(self.mirror(mirror, entry.index, change))
+                executor::run(self.mirror_rows(mirror, entry.index, change))
                     .map(|()| is_fence)
                     .map_err(|error| format!("entry {}: {error}", entry.index))
             }
@@ -156,6 +163,17 @@ impl Stores {
             }
             _ => Ok(false),
         }
+    }
+
+    async fn mirror_rows(&mut self, disk: &SimDisk, index: u64, change: Change) -> csnap_storage::Result<()> {
+        let Change::Writes { rows, data } = change else { return self.mirror(disk, index, change).await };
+        for (Row { file, offset, .. }, data) in split_batch(&rows, &data).expect("the driver made it") {
+            // The stores refuse only the rows of a file that was freed.
+            if self.files.borrow().contains_key(&file) {
+                self.mirror(disk, index, Change::Write { file, offset, is_urgent: false, data }).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn mirror(&mut self, disk: &SimDisk, index: u64, change: Change) -> csnap_storage::Result<()> {
@@ -200,7 +218,8 @@ impl Stores {
             Change::Extend { len, .. } => {
                 csnap_storage::VolumeStorage::extend(&storage, &open(), len).await?
             }
-            Change::Register { .. } | Change::Fence { .. } => {}
+            Change::Writes { .. } => unreachable!("a batch is mirrored row by row"),
+            Change::Register { .. } | Change::Fence { .. } | Change::DropNotes { .. } => {}
         }
         for path in paths {
             storage

@@ -89,6 +89,8 @@ pub struct Stores {
     pub slow_apply: u64,
     /// The hosts of the file clients.
     pub clients: Vec<HostId>,
+    /// The hosts of the tenants.
+    pub tenants: Vec<HostId>,
     /// Otherwise the clients are as in version 2 of the protocol.
     pub has_local_reads: bool,
 }
@@ -107,6 +109,7 @@ impl Stores {
             quorum: 1,
             slow_apply: 0,
             clients: Vec::new(),
+            tenants: Vec::new(),
             has_local_reads: false,
         }
     }
@@ -157,6 +160,13 @@ impl Plan {
         self
     }
 
+    /// Processes on the replicas' hosts take a file from each other, and read it directly.
+    #[must_use]
+    pub fn with_tenants(mut self) -> Self {
+        self.stores.tenants.clone_from(&self.stores.hosts);
+        self.with_local_reads()
+    }
+
     /// The same with these faults of stores.
     #[must_use]
     pub fn of_stores_with(self, faults: &[StoreFault]) -> Self {
@@ -195,6 +205,7 @@ impl Plan {
             quorum: if rng.chance(0.2) { seats } else { 1 },
             slow_apply: [0, 0, 2_000, 20_000][rng.index(4)],
             clients: Vec::new(),
+            tenants: Vec::new(),
             has_local_reads: false,
         };
         self.hosts = self.hosts.max(first + seats);

@@ -29,7 +29,7 @@ pub struct FileClient {
     pub answered: u64,
 }
 
-async fn open(storage: &SimPool, path: &str) -> Result<<SimPool as Storage>::File> {
+pub(super) async fn open(storage: &SimPool, path: &str) -> Result<<SimPool as Storage>::File> {
     match storage.open(path, Access::ReadWrite).await {
         Err(StorageError::NotFound { .. }) => match storage.create(path).await {
             Err(StorageError::Exists { .. }) => storage.open(path, Access::ReadWrite).await,
@@ -49,7 +49,7 @@ fn flag<T>(result: Result<T>) -> Result<u64> {
 }
 
 /// Nobody writes `u64::MAX`, so the judge finds a torn read.
-fn value_of(slot: &[u8]) -> u64 {
+pub(super) fn value_of(slot: &[u8]) -> u64 {
     let words = slot.as_chunks().0;
     let is_whole = words.windows(2).all(|pair| pair[0] == pair[1]);
     if is_whole { words.first().map_or(0, |word| u64::from_le_bytes(*word)) } else { u64::MAX }

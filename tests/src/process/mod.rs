@@ -6,6 +6,7 @@ pub mod contender;
 pub mod exporter;
 pub mod file_client;
 pub mod holder;
+mod lent;
 pub mod lockd;
 pub mod operator;
 pub mod pool_link;
@@ -13,6 +14,7 @@ pub mod register;
 pub mod server;
 pub mod session;
 pub mod store;
+pub mod tenant;
 
 use csnap_proto::Time;
 
@@ -40,6 +42,8 @@ pub enum Process {
     Store(Box<store::StoreProc>),
     /// A client of that.
     FileClient(Box<file_client::FileClient>),
+    /// See [`tenant`].
+    Tenant(Box<tenant::Tenant>),
 }
 
 impl Process {
@@ -58,6 +62,7 @@ impl Process {
             Spawn::Holder => Self::Holder(Box::new(holder::HolderProc::start(sim, id, host))),
             Spawn::Store => Self::Store(Box::new(store::StoreProc::start(sim, id, host))),
             Spawn::FileClient => Self::FileClient(Box::new(file_client::FileClient::start(sim, id, host))),
+            Spawn::Tenant => Self::Tenant(Box::new(tenant::Tenant::start(sim, id, host))),
             Spawn::Register => Self::Register(Box::new(register::RegisterProc::start(id, host))),
         }
     }
@@ -75,6 +80,7 @@ impl Process {
             Self::Register(process) => process.on_event(sim, event),
             Self::Store(process) => process.on_event(sim, event),
             Self::FileClient(process) => process.on_event(sim, event),
+            Self::Tenant(process) => process.on_event(sim, event),
         }
     }
 
@@ -90,7 +96,7 @@ impl Process {
             Self::Contender(process) => process.deadline(),
             Self::Holder(process) => process.deadline(),
             Self::Store(process) => process.deadline(),
-            Self::Register(_) | Self::FileClient(_) => None,
+            Self::Register(_) | Self::FileClient(_) | Self::Tenant(_) => None,
         }
     }
 
@@ -108,6 +114,7 @@ impl Process {
             Self::Register(_) => "register",
             Self::Store(_) => "store",
             Self::FileClient(_) => "file client",
+            Self::Tenant(_) => "tenant",
         }
     }
 }

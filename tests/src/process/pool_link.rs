@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use csnap_storage::pool::PoolStorage;
-use csnap_storage::replicated::protocol::{Call, Reply, Request, SessionId};
+use csnap_storage::replicated::protocol::{Answer, Call, Reply, Request, SessionId};
 use csnap_storage::replicated::{Action, Link, ReplicatedStorage, Session};
 use csnap_storage::sim::SimStorage;
 use csnap_storage::sim::executor::Task;
 use csnap_storage::{Run, Storage};
 
+use super::lent::LentFiles;
 use crate::model::stores::address_of;
 use crate::net::{NetConn, Payload};
 use crate::plan::Stores;
@@ -51,6 +52,8 @@ struct Carrier {
     conn: Option<NetConn>,
     all_conns: BTreeSet<NetConn>,
     timer_at: Option<u64>,
+    /// Of the link to the replica on the same host.
+    lent: Option<LentFiles>,
 }
 
 impl PoolLink {
@@ -70,6 +73,7 @@ impl PoolLink {
             conn: None,
             all_conns: BTreeSet::new(),
             timer_at: None,
+            lent: seat.filter(|_| timer != TAGS).map(|seat| LentFiles::new(seat, 3 * TAGS)),
         };
         let carriers =
             std::iter::once(to_leader).chain(to_local).zip([TAGS, 2 * TAGS]).map(carrier).collect();
@@ -120,6 +124,7 @@ impl Carrier {
             Event::Timer(tag) if tag == self.timer => {
                 self.timer_at = self.timer_at.filter(|at| *at > sim.now())
             }
+            Event::Timer(tag) if self.lent.as_mut().is_some_and(|lent| lent.on_timer(sim, tag)) => {}
             Event::Connected { tag, conn } if tag / TAGS == self.timer / TAGS => {
                 self.all_conns.extend(conn);
                 match conn {
@@ -131,7 +136,10 @@ impl Carrier {
                             sim.net.send(conn, proc, payload_of(&first), &mut sim.queue);
                         }
                         self.conn = Some(conn);
-                        self.link.on_connected();
+                        if let Some(lent) = &mut self.lent {
+                            lent.board = sim.stores.boards.get(&lent.seat).cloned();
+                        }
+                        self.link.on_connected(self.lent.is_some());
                     }
                     None if tag == self.attempt => self.link.on_closed(now),
                     None => {}
@@ -139,8 +147,11 @@ impl Carrier {
             }
             Event::Received { conn, payload } if self.conn == Some(conn) => {
                 let reply = decode(&payload.bytes);
-                if self.timer != TAGS {
-                    match reply {
+                if let Some(lent) = &self.lent {
+                    match &reply {
+                        Reply::OutcomeAt(id, Ok(Answer::Permit(permit)), _) => {
+                            self.link.on_lent(*id, permit, lent.lend(permit.file))
+                        }
                         Reply::OutcomeAt(_, Ok(_), _) => sim.tally.reached("a read was answered locally"),
                         Reply::Redirect(_) => sim.tally.reached("a local replica gave a read up"),
                         _ => {}
@@ -148,6 +159,9 @@ impl Carrier {
                 }
                 self.link.on_reply(now, reply);
             }
+            // A thread that reads directly may be slow to notice the end of the connection.
+            Event::Closed { conn }
+                if self.conn == Some(conn) && self.lent.is_some() && sim.rng.chance(0.5) => {}
             Event::Closed { conn } if self.conn == Some(conn) => {
                 self.conn = None;
                 sim.close(proc, conn);
@@ -160,6 +174,7 @@ impl Carrier {
     }
 
     fn pump(&mut self, sim: &mut Sim, proc: ProcId) {
+        self.lent.iter_mut().for_each(|lent| lent.begin_reads(sim, proc));
         while let Some(action) = self.link.poll(Duration::from_micros(sim.now())) {
             match action {
                 Action::Connect(address) => {

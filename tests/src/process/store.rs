@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use csnap_proto::Time;
+use csnap_storage::replicated::board::Board;
 use csnap_storage::replicated::protocol::{FILE_BYTES_MAX, FileId};
 use csnap_storage::sim::{SimNode, SimStorage};
 use csnap_store::core::{Input, Output, Settings, Store, TICK};
@@ -112,7 +114,9 @@ impl StoreProc {
             store.set_time(sim.now());
         }
         inputs.into_iter().for_each(|input| store.take_in(input));
-        for output in store.settle() {
+        let outputs = store.settle();
+        sim.stores.boards[&self.seat].set_applied(store.applied());
+        for output in outputs {
             self.carry_out(sim, output);
         }
         sim.stores.synced.extend(self.core().map(|store| (self.seat, store.synced_index())));
@@ -207,6 +211,10 @@ impl StoreProc {
             }
             condition => sim.violation(format!("store {} on a sound disk: {condition:?}", self.id.0)),
         }
+        // Few slots, so that files share them and the stamps run out of them.
+        let board = Arc::new(Board::private(32));
+        disk.use_board(Arc::clone(&board));
+        sim.stores.boards.insert(self.seat, board);
         self.running = Some((Rc::new(disk), store));
     }
 
@@ -231,6 +239,7 @@ impl StoreProc {
             }
             Output::Respond { conn: SCRUB_CONN, response } => self.on_scrubbed(sim, response),
             Output::Respond { .. } => {}
+            Output::Revoke => sim.stores.boards[&self.seat].revoke_all(),
             Output::Send { to, envelope } => {
                 let host = sim.plan.stores.hosts[seat_at(to)];
                 let Some(proc) = sim.find(host, "store") else { return };

@@ -90,6 +90,7 @@ impl World {
             }
             "lockd" if !silent => self.restart(host, Spawn::Lockd),
             "store" if !silent => self.restart(host, Spawn::Store),
+            "tenant" if !silent => self.restart(host, Spawn::Tenant),
             _ => {}
         }
     }

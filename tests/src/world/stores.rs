@@ -38,6 +38,9 @@ impl World {
         for host in self.sim.plan.stores.clients.clone() {
             self.sim.spawn(host, Spawn::FileClient);
         }
+        for host in self.sim.plan.stores.tenants.clone() {
+            self.sim.spawn(host, Spawn::Tenant);
+        }
         self.settle();
         self.begin_storm();
         self.run_until(self.sim.now() + self.sim.plan.storm, |_| false);

@@ -464,6 +464,9 @@ impl World {
         if self.sim.plan.stores.clients.contains(&host) {
             self.start_again(host, Spawn::FileClient);
         }
+        if self.sim.plan.stores.tenants.contains(&host) {
+            self.start_again(host, Spawn::Tenant);
+        }
         self.start_contender(host);
     }
 

@@ -79,6 +79,7 @@ mod replicas;
 mod replicated;
 mod replicated_damage;
 mod replicated_hosts;
+mod replicated_paths;
 mod repositories;
 mod returning_hosts;
 mod revocation;

@@ -11,9 +11,10 @@ use super::nbd::Nbd;
 const CHUNK: u64 = 4096;
 
 /// What belongs to the session, to time and to snapshots, and to no request.
-const APART: [&str; 10] = [
+const APART: [&str; 11] = [
     "Identify",
     "IdentifyOk",
+    "AdoptsNotes",
     "AnswersUnmapped",
     "Renew",
     "Renewed",

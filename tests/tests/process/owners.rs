@@ -307,9 +307,7 @@ fn a_rollback_under_a_guest_needs_consent() {
 
 #[test]
 fn a_thawed_exporter_asks_before_it_writes() {
-    let mut cluster = Cluster::new(2, Vec::new());
-    csnap(&cluster, &format!("pool create --shared {}", cluster.data().join("pool").display()));
-    cluster.up();
+    let mut cluster = on_a_shared_file_system();
     cluster.down();
     cluster.configure(&[("client_lease_ms = 15000", "client_lease_ms = 2000")]);
     cluster.up();
@@ -339,7 +337,17 @@ fn a_held_volume_does_not_shrink() {
 
 /// Each export has a guest on n2 with an unflushed first write.
 fn with_guests_on_n2<const N: usize>(exports: [&str; N]) -> (Cluster, [Guest; N]) {
-    let mut cluster = replicated::start();
+    add_guests_on_n2(replicated::start(), exports)
+}
+
+fn on_a_shared_file_system() -> Cluster {
+    let mut cluster = Cluster::new(2, Vec::new());
+    csnap(&cluster, &format!("pool create --shared {}", cluster.data().join("pool").display()));
+    cluster.up();
+    cluster
+}
+
+fn add_guests_on_n2<const N: usize>(mut cluster: Cluster, exports: [&str; N]) -> (Cluster, [Guest; N]) {
     cluster.down();
     cluster.configure(&[("client_lease_ms = 15000", "client_lease_ms = 2000")]);
     cluster.up();
@@ -378,7 +386,7 @@ fn a_fenced_guest_never_writes_again_and_its_neighbour_loses_nothing() {
 #[test]
 fn a_fence_alone_stops_only_a_guest_that_lost_writes() {
     let (cluster, [mut flushed, mut unflushed]) =
-        with_guests_on_n2(["flushed+reconnect", "unflushed+reconnect"]);
+        add_guests_on_n2(on_a_shared_file_system(), ["flushed+reconnect", "unflushed+reconnect"]);
     flushed.must("write -f -P 1 0 4k");
     let frozen = freeze(&cluster, "n2");
     wait_until("n2 is fenced", || cluster.run(&words("node fence n2 --fenced")).status.success());
@@ -621,6 +629,22 @@ fn a_remote_guest_outlives_an_orderly_reboot_of_its_node_but_not_a_power_loss() 
             });
         }
     }
+}
+
+#[test]
+fn on_a_replicated_pool_a_remote_guest_outlives_a_power_loss_of_its_node() {
+    let cluster = replicated::start();
+    let address = cluster.tcp();
+    let mut guest = Guest::try_over_tcp(&address, "demo+reconnect").unwrap();
+    guest.must("write -P 1 0 4k");
+    let [agent, exporter] = freeze(&cluster, "n1");
+    signal(exporter, "KILL");
+    wait_until("the exporter has exited", || !is_alive(exporter));
+    pretend_reboot(&cluster);
+    signal(agent, "CONT");
+    wait_until("the guest is served", || {
+        Guest::try_over_tcp(&address, "demo+reconnect").map(|mut back| back.must("read -P 1 0 4k")).is_ok()
+    });
 }
 
 #[test]

@@ -451,12 +451,12 @@ fn a_frozen_exporter_is_fenced_and_changes_no_byte() {
 }
 
 #[test]
-fn only_a_guest_that_lost_writes_to_a_fence_cannot_reconnect() {
+fn a_fence_loses_no_answered_write() {
     fence_under_guests(false);
 }
 
 #[test]
-fn a_fenced_exporter_that_wakes_up_hides_no_lost_writes() {
+fn a_fenced_exporter_that_wakes_up_loses_no_answered_write() {
     fence_under_guests(true);
 }
 
@@ -483,14 +483,14 @@ fn fence_under_guests(wakes_up: bool) {
         signal(exporter, "CONT");
         assert!(unflushed.try_reply().is_err());
     }
-    let open = |name| Nbd::try_open(&cluster.socket(2), name).is_ok_and(|opened| opened.is_ok());
-    wait_until("a guest that lost nothing reconnects", || open("flushed"));
-    let new_guest = Command::new("qemu-io")
-        .args(["-f", "raw", "-c", "write 0 4k", &cluster.uri(2, "unflushed")])
-        .output();
-    assert!(new_guest.expect("it runs").status.success());
-    assert!(!open("unflushed"));
-    assert!(health(&cluster).contains("unflushed lost unflushed writes"));
+    for name in ["flushed", "unflushed"] {
+        wait_until("the guest reconnects", || {
+            let Ok(Ok(mut guest)) = Nbd::try_open(&cluster.socket(2), name) else { return false };
+            assert_eq!(guest.read(0, 4096), Ok(vec![1; 4096]), "{name}");
+            true
+        });
+    }
+    assert!(!health(&cluster).contains("lost"));
 }
 
 #[test]

@@ -145,6 +145,38 @@ fn canary_hand_a_volume_over_before_the_fence_is_confirmed() {
     is_caught(2, "free before the fence", &core(CoreCanary::FreeBeforeFence), fencing);
 }
 
+/// Thin volumes on storage that keeps notes, whose writers die.
+fn noting(plan: Plan) -> Plan {
+    let mut plan = thin(fencing(plan));
+    plan.pool = plan.pool.with(csnap_proto::Feature::Notes.into());
+    plan.work.create_every = 300_000;
+    plan
+}
+
+#[test]
+fn canary_end_a_session_without_adopting_its_notes() {
+    is_caught(1, "ignore notes", &core(CoreCanary::IgnoreNotes), noting);
+}
+
+#[test]
+fn canary_answer_a_copy_up_that_has_neither_a_note_nor_a_commit() {
+    is_caught(1, "answer without a note", &client(ClientCanary::AnswerWithoutNote), noting);
+}
+
+#[test]
+fn canary_zero_a_chunk_that_depends_on_its_note() {
+    is_caught(1, "zero over notes", &client(ClientCanary::ZeroOverNotes), noting);
+}
+
+/// Only the stores forget a note that is dropped.
+#[test]
+fn canary_drop_a_note_before_its_commit() {
+    is_caught(1, "drop notes early", &client(ClientCanary::DropNotesEarly), |plan| Plan {
+        faults: vec![Fault::KillExporter],
+        ..noting(plan).replicated()
+    });
+}
+
 #[test]
 fn canary_touch_a_volume_with_an_older_osd_map() {
     let canaries = Canaries { files: Some(csnap_client::files::Canary::IgnoreFences), ..Canaries::default() };

@@ -5,7 +5,7 @@ use std::ops::Range;
 use csnap_store::canary::{FLAW, Flaw};
 use csnap_tests::campaign::{self, Failure};
 use csnap_tests::plan::StoreFault::{
-    Isolate, LoseDisk, LoseHost, Members, Move, Pause, PowerLoss, Restore, Rot, Scrub,
+    Isolate, Kill, LoseDisk, LoseHost, Members, Move, Pause, PowerLoss, Restore, Rot, Scrub,
 };
 use csnap_tests::plan::{Plan, StoreFault};
 
@@ -38,7 +38,12 @@ fn whole_clusters_break_no_law() {
     break_no_law(
         20,
         Plan::replicated,
-        &["a store lost the lead", "a read was answered locally", "a replica was resynced from the index"],
+        &[
+            "a store lost the lead",
+            "a read was answered locally",
+            "a replica's file was read directly",
+            "a replica was resynced from the index",
+        ],
     );
 }
 
@@ -57,6 +62,11 @@ fn a_fenced_process_that_goes_on_breaks_no_law() {
 #[test]
 fn histories_are_linearizable_and_replicas_end_alike() {
     break_no_law(60, Plan::of_stores, csnap_tests::tally::STATES_OF_STORES);
+}
+
+#[test]
+fn direct_reads_return_what_their_process_found_or_wrote() {
+    break_no_law(24, |plan| plan.of_stores().with_tenants(), &["a replica's file was read directly"]);
 }
 
 /// Expects the world of `seed` to see a law broken with the canary, and none without it. If that seed no longer catches the canary,
@@ -106,6 +116,35 @@ fn canary_read_from_a_deposed_leader() {
 fn canary_local_read_before_its_index() {
     is_caught_in(2, |plan| plan.of_stores_with(&[Isolate]).with_local_reads(), flawed(Flaw::ReadBeforeIndex));
     is_caught_in(2, Plan::replicated, flawed(Flaw::ReadBeforeIndex));
+}
+
+fn is_caught_by_tenants(seed: u64, faults: &[StoreFault], flaw: Flaw) {
+    is_caught_in(seed, |plan| plan.of_stores_with(faults).with_tenants(), flawed(flaw));
+}
+
+#[test]
+fn canary_direct_read_below_the_floor() {
+    is_caught_by_tenants(1, &[Move], Flaw::ReadBelowFloor);
+}
+
+#[test]
+fn canary_direct_read_before_an_own_change() {
+    is_caught_by_tenants(1, &[Move], Flaw::ReadBeforeOwnChange);
+}
+
+#[test]
+fn canary_direct_read_with_a_revoked_permit() {
+    is_caught_by_tenants(1, &[Move], Flaw::IgnoreRevocation);
+}
+
+#[test]
+fn canary_direct_read_during_the_replay_of_a_later_run() {
+    is_caught_by_tenants(1, &[Kill], Flaw::IgnoreStamp);
+}
+
+#[test]
+fn canary_direct_read_without_checksums() {
+    is_caught_by_tenants(1, &[Rot, Scrub], Flaw::SkipChecksums);
 }
 
 #[test]

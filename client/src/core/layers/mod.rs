@@ -2,7 +2,8 @@
 //!
 //! [`Places`] has where chunks lie; what is not known is asked for. Only what lies in the layer of the current epoch may be
 //! overwritten. Any other chunk is *raised* by the first write to it: the new content goes to that layer, and with it the rest of
-//! the chunk from where it was. Then it is [`Unsaid`] until it is durable and the server has heard of it, and a flush waits for that.
+//! the chunk from where it was. Then it is [`Unsaid`] until it is durable and the server has heard of it, and a flush waits for that,
+//! unless the storage keeps [notes].
 //!
 //! Invariants: a chunk that is being raised is not changed otherwise; an epoch does not end before the server has heard of
 //! everything that was raised in it; it hears of no chunk while a read may still be at its old place, which may be punched
@@ -11,11 +12,13 @@
 mod ahead;
 mod claims;
 mod multi;
+mod notes;
 mod places;
 mod reads;
 mod unsaid;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use csnap_proto::limits::{CHUNKS_PER_MESSAGE_MAX, CHUNKS_PER_PAGE};
 use csnap_proto::message::operate::{Refusal, RefusalKind};
@@ -24,6 +27,7 @@ use csnap_proto::{Chunk, ChunkRange, ChunkSize, Epoch, Layer, RequestId, Time, V
 
 pub use self::ahead::ChunksAhead;
 use self::claims::Claims;
+use self::notes::Notes;
 use self::places::{Places, page_range, pages_of};
 pub(super) use self::reads::Located;
 use self::unsaid::Unsaid;
@@ -68,6 +72,8 @@ pub(super) struct Layers {
     may_be_rolled_back: bool,
     /// Of one of several writers.
     claims: Option<Claims>,
+    /// Of a sole writer, if the storage keeps them.
+    notes: Option<Notes>,
     /// Something was raised here in this epoch, so nobody need make its layer.
     has_file: bool,
 }
@@ -82,10 +88,13 @@ struct Raising {
     copies_ahead: bool,
     /// The last of its chunks, until the shell takes them.
     reserved: ChunksAhead,
+    /// The bytes that it writes, and whether they have got a note.
+    bytes: Range<u64>,
+    is_noted: bool,
 }
 
 impl Layers {
-    pub(super) fn new(geometry: &Geometry, cache_bytes: usize, is_multi: bool) -> Self {
+    pub(super) fn new(geometry: &Geometry, cache_bytes: usize, is_multi: bool, keeps_notes: bool) -> Self {
         let (unsaid, raising, is_full, waiting, look_again, wanted, asked) = Default::default();
         let (reading, syncing, unheard, may_be_rolled_back) = Default::default();
         Self {
@@ -105,6 +114,7 @@ impl Layers {
             unheard,
             may_be_rolled_back,
             claims: is_multi.then(Claims::default),
+            notes: (keeps_notes && !is_multi).then(Notes::default),
             has_file: false,
         }
     }
@@ -137,11 +147,16 @@ impl Layers {
 
     /// The server has heard of everything.
     fn is_settled(&self) -> bool {
-        self.unsaid.len() == 0 && self.raising.is_empty()
+        self.unsaid.len() == 0
+            && self.raising.is_empty()
+            && self.notes.as_ref().is_none_or(Notes::are_all_dropped)
     }
 
-    pub(super) fn on_sync_begun(&mut self, io: IoId) {
-        self.syncing.insert(io, self.unsaid.last());
+    /// With notes, a guest's flush gives the server no reason to hear of anything sooner.
+    pub(super) fn on_sync_begun(&mut self, io: IoId, is_flush: bool) {
+        if !is_flush || self.notes.is_none() {
+            self.syncing.insert(io, self.unsaid.last());
+        }
     }
 
     pub(super) fn on_sync_done(&mut self, io: IoId, is_good: bool) {
@@ -274,7 +289,11 @@ impl ClientCore {
     /// Begins a waiting change that has chunks to raise, if it can begin.
     pub(super) fn raise(&mut self, key: RequestKey, layer: Layer, out: &mut Vec<Output>) {
         let Request { op, offset, len, .. } = self.write(key).request();
+        if self.would_remove_notes(key) {
+            return;
+        }
         let skips_rest = self.config.canaries.breaks(Canary::RaiseWithoutRest);
+        let may_note = self.keeps_notes() && self.are_notes_adopted;
         let layers = self.layers();
         let (chunk, own) = (layers.chunk, Place::Layer(layer));
         let range = chunk.covering(offset, len);
@@ -324,7 +343,18 @@ impl ClientCore {
             reserved.runs.clear();
         }
         self.on_issued(key, reserved.runs.iter().chain([&before, &after]).map(|carry| carry.len).sum());
-        let raising = Raising { count: range.count + reserved.count, fresh, copies_ahead: false, reserved };
+        let bytes = from - before.len..to + after.len;
+        // A note counts only for whole chunks, and the last chunk of a volume may be short.
+        let wants_note =
+            may_note && content == Content::Data && chunk.offset_of(range.end()) <= self.layers().size_bytes;
+        let raising = Raising {
+            count: range.count + reserved.count,
+            fresh,
+            copies_ahead: false,
+            reserved,
+            bytes,
+            is_noted: false,
+        };
         self.layers().raising.insert(range.first, raising);
         let op = IoOp::Raise {
             request: key,
@@ -336,6 +366,7 @@ impl ClientCore {
             content,
             before,
             after,
+            wants_note,
         };
         self.start_io(IoFor::Raise(key, range), op, out);
     }
@@ -348,6 +379,7 @@ impl ClientCore {
         out: &mut Vec<Output>,
     ) {
         let (own, has_ended) = (self.layer(), self.end.is_some());
+        let answers_early = self.config.canaries.breaks(Canary::AnswerWithoutNote);
         let layers = self.layers();
         let raising = layers.raising.remove(&range.first).expect("it was noted when it began");
         layers.look_again = true;
@@ -361,9 +393,10 @@ impl ClientCore {
             // Of an attachment that ended nobody will hear.
             if !has_ended {
                 layers.unsaid.add(&raising.fresh);
+                layers.on_copied_up(raising.is_noted.then_some(raising.bytes));
             }
             layers.has_file = true;
-            if layers.is_unheard(range) {
+            if layers.is_unheard(range) && !answers_early {
                 layers.unheard.push((layers.unsaid.last(), key));
                 return self.on_returned(key);
             }
@@ -410,6 +443,13 @@ impl ClientCore {
         }
     }
 
+    /// A write that was just looked at may wait for a commit.
+    pub(super) fn say_if_due(&mut self, out: &mut Vec<Output>) {
+        if self.keeps_notes() && self.end.is_none() && self.link.ready().is_some() {
+            self.say(out);
+        }
+    }
+
     /// Tells the server which chunks were raised and are durable.
     fn say(&mut self, out: &mut Vec<Output>) {
         let epoch = self.epoch().expect("the link is ready");
@@ -439,7 +479,8 @@ impl ClientCore {
         if !layers.unsaid.on_heard(id) {
             return;
         }
-        layers.look_again |= std::mem::take(&mut layers.is_full) || layers.claims.is_some();
+        layers.look_again |=
+            std::mem::take(&mut layers.is_full) || layers.claims.is_some() || layers.notes.is_some();
         let (over, unheard) =
             layers.unheard.drain(..).partition(|(number, _)| layers.unsaid.is_heard(*number));
         layers.unheard = unheard;
@@ -449,7 +490,7 @@ impl ClientCore {
 
     /// The sync of a flush is done; the server may have to hear of what it made durable.
     pub(super) fn on_flush_synced(&mut self, key: RequestKey, out: &mut Vec<Output>) {
-        if let Some(layers) = &mut self.layers {
+        if let Some(layers) = self.layers.as_mut().filter(|layers| layers.notes.is_none()) {
             let number = layers.unsaid.durable();
             if !layers.unsaid.is_heard(number) {
                 return layers.unheard.push((number, key));
@@ -493,6 +534,7 @@ impl ClientCore {
         let mut over: Vec<RequestKey> = layers.unheard.drain(..).map(|(_, key)| key).collect();
         over.extend(std::mem::take(&mut layers.waiting));
         layers.unsaid = Unsaid::default();
+        layers.notes.iter_mut().for_each(Notes::abandon);
         over.into_iter().for_each(|key| self.complete(key, Err(error.clone()), out));
     }
 

@@ -16,9 +16,10 @@ use super::places::pages_of;
 use crate::core::{Canary, ClientCore, Output, RequestError, RequestKey};
 
 impl Layers {
-    /// Whether some of these chunks were raised here, and other writers cannot know yet.
+    /// Whether some of these chunks were raised here, and must not be used until the server has heard of them: other writers cannot
+    /// know yet, or a fence would lose them.
     pub(super) fn is_unheard(&self, range: ChunkRange) -> bool {
-        self.claims.is_some() && self.unsaid.meeting(range).next().is_some()
+        self.claims.is_some() && self.unsaid.meeting(range).next().is_some() || self.is_unnoted(range)
     }
 
     /// Whether a request may rely on what is known of these chunks until it is over; if not yet, that is seen to.

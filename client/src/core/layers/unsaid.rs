@@ -71,6 +71,11 @@ impl Unsaid {
         runs.filter(move |run| run.overlaps(range))
     }
 
+    /// The numbers of the same runs.
+    pub(super) fn numbers_meeting(&self, range: ChunkRange) -> impl Iterator<Item = u64> {
+        self.meeting(range).map(|run| self.runs[&run.first].1)
+    }
+
     /// What may be said of what is durable, up to the number `until`, as much as fits a message; empty if there is nothing.
     pub(super) fn next_message(&mut self, until: u64) -> Vec<(u64, Chunk)> {
         let (mut said, mut left) = (Vec::new(), CHUNKS_PER_MESSAGE_MAX);

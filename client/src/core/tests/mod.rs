@@ -30,6 +30,7 @@ fn range(first: u64, count: u64) -> ChunkRange {
 
 fn config(attach: Attach) -> CoreConfig {
     CoreConfig {
+        keeps_notes: false,
         session: SessionId([1; 16]),
         secret: Secret([2; 16]),
         instance: InstanceId([3; 16]),

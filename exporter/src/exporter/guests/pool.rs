@@ -16,6 +16,8 @@ pub(crate) struct Pool {
     /// Of a replicated pool. A recovery changes it, and fences this process.
     #[serde(skip)]
     pub(super) group: Option<u64>,
+    #[serde(skip)]
+    pub(super) are_writes_durable: bool,
 }
 
 impl Pool {
@@ -27,6 +29,7 @@ impl Pool {
         if let PoolStorage::Replicated(stores) = &storage {
             pool.group = stores.group();
         }
+        pool.are_writes_durable = storage.capabilities().keeps_notes() && pool.features().has(Feature::Notes);
         Ok(pool)
     }
 

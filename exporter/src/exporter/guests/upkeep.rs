@@ -67,7 +67,7 @@ impl Guests {
 
     /// Releases the owners that have no active binding, and records the guests that the server lacks.
     async fn reconcile(&self) -> Result<(), Failure> {
-        if !self.bindings().step(|table| table.features()).has(Feature::GuestProtection) {
+        if !self.bindings().step(|table| table.features()).has(Feature::Notes) {
             // The pool may have been upgraded. The owners are renewed even if its settings cannot be read.
             let _ = self.read_pool().await;
         }

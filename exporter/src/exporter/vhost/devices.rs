@@ -125,7 +125,7 @@ impl Devices {
     fn serve(self: &Arc<Self>, connection: Connection, export: Arc<VolumeExport>, client: Arc<Client>) {
         let served = Arc::clone(&client).sync_scope(|| self.volumes.for_connection(&export));
         let (this, pause) = (Arc::clone(self), self.pause.subscribe());
-        let (is_cached, expected) = (self.volumes.is_cached(), self.expect());
+        let (is_cached, expected) = (self.volumes.reads_from_cache(), self.expect());
         let span = info_span!("vhost-user", export = %export.target());
         let serve = async move {
             csnap_vhost::serve(&ExportedDisk::new(&served, is_cached), connection, pause).await

@@ -29,7 +29,7 @@ pub fn serial_number((volume, snapshot): ExportId) -> String {
 
 pub(super) struct ExportedDisk<'a> {
     export: &'a VolumeExport,
-    /// Requests can be answered from the page cache.
+    /// Reads can be answered from the page cache, and in a single-host pool writes too.
     is_cached: bool,
     space: SpaceWait,
     failed_queue: Mutex<Option<Arc<Stall>>>,

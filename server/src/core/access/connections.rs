@@ -9,7 +9,7 @@ use csnap_proto::message::merge::FOLLOWS_MERGES;
 use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::message::owner::Consent;
 use csnap_proto::message::policy::Actor;
-use csnap_proto::message::volume::{ASKS_UNMAPPED, Attach, ToServer};
+use csnap_proto::message::volume::{ASKS_UNMAPPED, Attach, LEAVES_NOTES, ToServer};
 use csnap_proto::{
     Epoch, Frame, FreeBatchId, InstanceId, Name, RequestId, Secret, SessionId, Time, VolumeId,
 };
@@ -43,6 +43,8 @@ pub(super) struct Connection {
     pub(super) consent: Option<Consent>,
 
     pub(super) asks_unmapped: bool,
+    /// The client would understand `AdoptsNotes`, and has not been sent that.
+    pub(super) awaits_notes: bool,
     pub(super) heard: Time,
     /// The highest batch of freed locations that the client was told to forget.
     pub(super) told: FreeBatchId,
@@ -138,6 +140,7 @@ impl Access {
             consent: None,
 
             asks_unmapped: false,
+            awaits_notes: false,
             heard: turn.now(),
             told: FreeBatchId(0),
         };
@@ -159,6 +162,7 @@ impl Access {
         };
 
         connection.asks_unmapped |= frame.term >= ASKS_UNMAPPED;
+        connection.awaits_notes |= frame.term >= LEAVES_NOTES;
         if frame.id == RequestId(0) {
             // Unnumbered requests would not count against the limit of unanswered ones.
             turn.disconnect(conn, Some(CloseReason::Unnumbered));

@@ -15,6 +15,7 @@ use csnap_storage::{Fate, Run};
 
 use super::Access;
 use super::expulsion::Step;
+use super::notes::{adoptable, layers_noted_by, records_of};
 use crate::core::turn::{Purpose, RequestKey, Turn};
 use crate::core::{Canary, Outcome, Task, TaskDone, TaskId};
 use crate::state::{Attached, Session, Volume};
@@ -34,9 +35,19 @@ pub(crate) struct Fence {
     causes: Vec<Cause>,
     /// The files on which the storage has enforced it.
     layers: Vec<Layer>,
+    /// The layers whose notes it has read.
+    noted: Vec<Layer>,
 }
 
 impl Fence {
+    fn new(processes: BTreeSet<InstanceId>, terms: Vec<Term>, fate: Fate, cause: Cause) -> Self {
+        Self { processes, terms, fate, causes: vec![cause], layers: Vec::new(), noted: Vec::new() }
+    }
+
+    pub(super) fn processes(&self) -> &BTreeSet<InstanceId> {
+        &self.processes
+    }
+
     pub(super) fn has_cause(&self) -> bool {
         !self.causes.is_empty()
     }
@@ -104,10 +115,9 @@ impl Access {
         }
         let terms = Vec::from_iter(turn.state().older_terms());
         if !terms.is_empty() && self.lost_nodes.may_fence_servers(turn.now()) {
-            let (processes, causes) = (BTreeSet::new(), vec![Cause::EarlierServers]);
             self.fence_by_storage(
                 turn,
-                Fence { processes, terms, fate: Fate::Lost, causes, layers: Vec::new() },
+                Fence::new(BTreeSet::new(), terms, Fate::Lost, Cause::EarlierServers),
             );
         }
     }
@@ -172,13 +182,12 @@ impl Access {
             "a server never powers off its own node"
         );
         self.lost_nodes.begin(node.clone());
-        let fence = Fence {
+        let fence = Fence::new(
             processes,
-            terms: terms_on(turn, &node),
-            fate: Fate::Lost,
-            causes: vec![Cause::Lost(node.clone(), [wanted].into())],
-            layers: Vec::new(),
-        };
+            terms_on(turn, &node),
+            Fate::Lost,
+            Cause::Lost(node.clone(), [wanted].into()),
+        );
         if turn.capabilities().fence {
             self.fence_by_storage(turn, fence)
         } else {
@@ -229,10 +238,7 @@ impl Access {
         }
         let cause = node.map_or(Cause::Request(key), |node| Cause::Declared(key, node.clone()));
         if turn.capabilities().fence {
-            return self.fence_by_storage(
-                turn,
-                Fence { processes, terms, fate: Fate::Lost, causes: vec![cause], layers: Vec::new() },
-            );
+            return self.fence_by_storage(turn, Fence::new(processes, terms, Fate::Lost, cause));
         }
         self.expulsion.extend(ids.into_iter().map(|session| Step::Expel(session, Fate::Lost)));
         self.expulsion.extend([Step::EndTerms(terms), Step::Conclude(cause, Ok(OperatorReply::Done))]);
@@ -290,16 +296,7 @@ impl Access {
             .sessions()
             .any(|session| session.instance == process && session.attached.writes().is_some());
         let fate = if writes { Fate::Dead } else { Fate::Finished };
-        self.end_dead(
-            turn,
-            Fence {
-                processes: [process].into(),
-                terms: Vec::new(),
-                fate,
-                causes: vec![Cause::Request(key)],
-                layers: Vec::new(),
-            },
-        );
+        self.end_dead(turn, Fence::new([process].into(), Vec::new(), fate, Cause::Request(key)));
     }
 
     pub(crate) fn on_server_dead(&mut self, turn: &mut Turn, key: RequestKey, term: Term) {
@@ -309,16 +306,7 @@ impl Access {
                 Err(Refusal::new(RefusalKind::Invalid, format!("term {term} is not an older one"))),
             );
         }
-        self.end_dead(
-            turn,
-            Fence {
-                processes: BTreeSet::new(),
-                terms: vec![term],
-                fate: Fate::Dead,
-                causes: vec![Cause::Request(key)],
-                layers: Vec::new(),
-            },
-        );
+        self.end_dead(turn, Fence::new(BTreeSet::new(), vec![term], Fate::Dead, Cause::Request(key)));
     }
 
     fn end_dead(&mut self, turn: &mut Turn, fence: Fence) {
@@ -346,7 +334,9 @@ impl Access {
         assert!(turn.capabilities().fence, "only storage that can fence is asked to");
         assert!(fence.terms.iter().all(|term| *term < turn.term()), "a server fences only earlier servers");
         fence.layers = layers_shared_by(turn, &fence.processes);
-        let task = Task::Fence { runs, fate: fence.fate, layers: fence.layers.clone() };
+        fence.noted = layers_noted_by(turn, &fence.processes);
+        let task =
+            Task::Fence { runs, fate: fence.fate, layers: fence.layers.clone(), noted: fence.noted.clone() };
         if turn.breaks(Canary::FreeBeforeFence) {
             self.expel_all(turn, &fence.processes, fence.fate, &fence.causes);
         }
@@ -360,7 +350,20 @@ impl Access {
 
     pub(crate) fn on_fenced(&mut self, turn: &mut Turn, task: TaskId, done: TaskDone) {
         let fence = self.fences.remove(&task).expect("only a fence that was started can end");
-        self.conclude_fence(turn, fence, done);
+        let notes = if let TaskDone::Fenced(found) = &done {
+            adoptable(turn, &fence.processes, found)
+        } else {
+            Vec::new()
+        };
+        if notes.is_empty() {
+            return self.conclude_fence(turn, fence, done);
+        }
+        for record in records_of(turn, &notes) {
+            turn.split_batch();
+            turn.record(record);
+        }
+        let task = turn.start_task_after_commit(Purpose::Fence, Task::DropNotes(notes));
+        self.fences.insert(task, fence);
     }
 
     fn conclude_fence(&mut self, turn: &mut Turn, fence: Fence, done: TaskDone) {
@@ -368,7 +371,8 @@ impl Access {
             if let TaskDone::Failed(refusal) = done { Err(refusal) } else { Ok(OperatorReply::Done) };
         // A process may have returned during its fence, and attached another volume.
         let is_enforced =
-            layers_shared_by(turn, &fence.processes).iter().all(|layer| fence.layers.contains(layer));
+            layers_shared_by(turn, &fence.processes).iter().all(|layer| fence.layers.contains(layer))
+                && layers_noted_by(turn, &fence.processes).iter().all(|layer| fence.noted.contains(layer));
         if result.is_ok() && turn.capabilities().fence && !is_enforced {
             return self.fence_by_storage(turn, fence);
         }

@@ -230,7 +230,7 @@ impl Access {
 
     /// Tells an admitted client what it has attached. Unless `advice_follows`, a writer may resume writing.
     pub(crate) fn welcome(
-        &self,
+        &mut self,
         turn: &mut Turn,
         conn: ConnId,
         id: RequestId,
@@ -257,6 +257,7 @@ impl Access {
         if self.connections.get(conn).is_some_and(|connection| connection.asks_unmapped) {
             turn.send(conn, RequestId(0), FromServer::AnswersUnmapped);
         }
+        self.offer_notes(turn, conn);
         let limit = attached.writes().map(|volume| turn.state().policies().limit(volume));
         if let Some(limit) = limit.filter(|limit| *limit != Limit::NONE) {
             turn.send(conn, RequestId(0), FromServer::Limit(limit));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::Turn;
-use crate::core::{Output, Task, TaskId};
+use crate::core::{BatchId, Output, Task, TaskId};
 
 /// The most file operations that run at once. Each has a file open, and sessions may ask for many.
 pub const TASKS_AT_ONCE: usize = 16;
@@ -11,7 +11,7 @@ pub const TASKS_AT_ONCE: usize = 16;
 /// The most syncs for snapshots that run at once. When a disk hangs, the sync of each of its volumes hangs.
 const SYNCS_AT_ONCE: usize = TASKS_AT_ONCE / 2;
 
-/// A fence of a multi-writer volume keeps many reads in flight, which hang if that volume does. The rest of the I/O is for other volumes.
+/// A fence that looks into volumes keeps many reads in flight, which hang if that volume does. The rest of the I/O is for other volumes.
 const VOLUME_FENCES_AT_ONCE: usize = 4;
 
 /// Tells the root which part gets the result of a task.
@@ -35,7 +35,7 @@ impl Class {
     fn of(task: &Task) -> Self {
         match task {
             Task::SyncHead { .. } => Self::Sync,
-            Task::Fence { layers, .. } if !layers.is_empty() => Self::VolumeFence,
+            Task::Fence { layers, noted, .. } if !layers.is_empty() || !noted.is_empty() => Self::VolumeFence,
             _ => Self::Other,
         }
     }
@@ -53,6 +53,8 @@ impl Class {
 pub(super) struct Tasks {
     last: u64,
     queued: VecDeque<(TaskId, Purpose, Task)>,
+    /// The queued tasks that wait until a batch is settled.
+    held: BTreeMap<TaskId, BatchId>,
     running: BTreeMap<TaskId, (Purpose, Class)>,
 }
 
@@ -65,13 +67,25 @@ impl Turn {
         task
     }
 
+    /// The same for a task that destroys something. It also waits until the records so far are durable, and the gate was read as open.
+    pub(crate) fn start_task_after_commit(&mut self, purpose: Purpose, what: Task) -> TaskId {
+        let (task, batch) = (self.start_task(purpose, what), self.mark_batch());
+        self.tasks.held.insert(task, batch);
+        task
+    }
+
     pub(crate) fn start_queued_tasks(&mut self, out: &mut Vec<Output>) {
-        let Tasks { queued, running, .. } = &mut self.tasks;
+        let mut held = std::mem::take(&mut self.tasks.held);
+        held.retain(|_, batch| !self.is_settled(*batch));
+        self.tasks.held = held;
+        let Tasks { queued, held, running, .. } = &mut self.tasks;
         while running.len() < TASKS_AT_ONCE && !queued.is_empty() {
             let is_full =
                 |class: Class| running.values().filter(|(_, other)| *other == class).count() >= class.limit();
             let full = [Class::Sync, Class::VolumeFence].map(|class| is_full(class).then_some(class));
-            let next = queued.iter().position(|(.., what)| !full.contains(&Some(Class::of(what))));
+            let next = queued.iter().position(|(task, _, what)| {
+                !held.contains_key(task) && !full.contains(&Some(Class::of(what)))
+            });
             let Some((task, purpose, what)) = next.and_then(|at| queued.remove(at)) else { return };
             assert!(running.insert(task, (purpose, Class::of(&what))).is_none(), "a task starts once");
             out.push(Output::Start { task, what });

@@ -13,9 +13,9 @@ use super::backlog::{self, Backlog};
 use super::pace::{INLINE_WRITES, Pace, Time};
 use super::{BLOCK, data_of};
 use crate::errno::{errno_of, storage_error};
+use crate::posix::PosixFile;
 use crate::posix::operation::{FOLIO_BYTES_MAX, Operation, WriteJob};
-use crate::posix::{PosixFile, PosixStorage};
-use crate::{AlignedBuffer, BLOCK_BYTES, Result, VolumeStorage};
+use crate::{AlignedBuffer, BLOCK_BYTES, Result};
 
 /// A longer read or write is queued even if the cache could take it at once: the copy would hold up the caller's other tasks.
 const INLINE_BYTES_MAX: usize = 256 << 10;
@@ -31,7 +31,7 @@ pub(super) struct PageCache {
 }
 
 impl PageCache {
-    /// See [`VolumeStorage::try_read`].
+    /// See [`VolumeStorage::try_read`](crate::VolumeStorage::try_read).
     pub(super) fn try_read(&self, file: &PosixFile, offset: u64, buf: &mut [u8]) -> Option<usize> {
         let mut done = 0;
         while done < buf.len() {
@@ -49,7 +49,7 @@ impl PageCache {
         Some(done)
     }
 
-    /// See [`VolumeStorage::try_write`].
+    /// See [`VolumeStorage::try_write`](crate::VolumeStorage::try_write).
     pub(super) fn try_write(&self, file: &PosixFile, offset: u64, data: &[u8]) -> Result<bool> {
         let end = offset + data.len() as u64;
         // The kernel reads a page before it changes part of it.
@@ -86,19 +86,19 @@ impl PageCache {
     }
 }
 
-impl PosixStorage {
+impl PosixFile {
+    /// See [`VolumeStorage::try_read`](crate::VolumeStorage::try_read).
+    pub(crate) fn try_read_cached(&self, offset: u64, buf: &mut [u8]) -> Option<usize> {
+        self.data()?.cache.as_ref()?.try_read(self, offset, buf)
+    }
+
     /// The bytes, if the file is a data file and they are cached. After a miss in a sequential read, starts reading ahead.
-    pub(in crate::posix) async fn read_cached(
-        &self,
-        file: &PosixFile,
-        offset: u64,
-        len: usize,
-    ) -> Option<Bytes> {
-        let (data, cache) = file.data().and_then(|data| Some((data, data.cache.as_ref()?)))?;
+    pub(in crate::posix) async fn read_cached(&self, offset: u64, len: usize) -> Option<Bytes> {
+        let (data, cache) = self.data().and_then(|data| Some((data, data.cache.as_ref()?)))?;
         if len <= INLINE_BYTES_MAX {
             let mut buffer =
                 if len < BLOCK_BYTES { AlignedBuffer::unaligned(len) } else { AlignedBuffer::recycled(len) };
-            if self.try_read(file, offset, buffer.as_mut_slice()) == Some(len) {
+            if cache.try_read(self, offset, buffer.as_mut_slice()) == Some(len) {
                 return Some(buffer.freeze());
             }
         }
@@ -111,7 +111,7 @@ impl PosixStorage {
             ahead::fetch(file.as_file(), may_have_holes, wanted);
             Ok(())
         };
-        let _ = file.blocking("read ahead", fetch).await;
+        let _ = self.blocking("read ahead", fetch).await;
         None
     }
 }

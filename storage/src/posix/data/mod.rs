@@ -125,7 +125,7 @@ impl VolumeStorage for PosixStorage {
     }
 
     fn try_read(&self, file: &PosixFile, offset: u64, buf: &mut [u8]) -> Option<usize> {
-        let count = file.data()?.cache.as_ref()?.try_read(file, offset, buf)?;
+        let count = file.try_read_cached(offset, buf)?;
         // In a shared pool, this host may have cached an earlier end of the file.
         (count == buf.len() || !self.mode.direct).then_some(count)
     }

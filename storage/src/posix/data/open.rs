@@ -6,15 +6,19 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
+use bytes::Bytes;
 use rustix::fs::{self, Advice, FileType, Gid, OFlags, Uid};
 use rustix::io::Errno;
 
 use super::cached::PageCache;
 use super::{Data, data_of};
 use crate::errno::{not_storage, storage_error};
+use crate::posix::engine::Queue;
 use crate::posix::file::IoMode;
-use crate::posix::storage::open_flags;
-use crate::posix::{PosixFile, PosixStorage, image_lock, perform, probe, uncached};
+use crate::posix::storage::{open_flags, read_to_known_end};
+use crate::posix::{
+    Engine, PosixFile, PosixStorage, THREADS, VOLUME_OPERATIONS_MAX, image_lock, perform, probe, uncached,
+};
 use crate::{Access, Capabilities, Result};
 
 /// `create` is empty, or the flags of an exclusive create.
@@ -56,10 +60,37 @@ pub(super) async fn open(
     };
     let (fd, sector_bytes, on_ring) =
         storage.blocking(path, "open", open).await?.ok_or_else(|| not_storage(path))?;
-    let (changes, capabilities, writer_lock, buffered) = Default::default();
-    let cache = (!direct).then(PageCache::default);
-    let data = Data { sector_bytes, changes, cache, capabilities, writer_lock, buffered };
-    Ok(storage.file(fd, path, IoMode { direct, on_ring, synchronous: false }, Some(data)))
+    Ok(storage.file(
+        fd,
+        path,
+        IoMode { direct, on_ring, synchronous: false },
+        Some(Data::new(sector_bytes, direct)),
+    ))
+}
+
+impl Data {
+    fn new(sector_bytes: Option<u64>, is_direct: bool) -> Self {
+        let (changes, capabilities, writer_lock, buffered) = Default::default();
+        let cache = (!is_direct).then(PageCache::default);
+        Self { sector_bytes, changes, cache, capabilities, writer_lock, buffered }
+    }
+}
+
+impl PosixFile {
+    /// A buffered data file that another process has opened for reading.
+    pub(crate) fn lent(engine: &Engine, fd: OwnedFd, on_ring: bool) -> Self {
+        let queue = Queue::new(engine, VOLUME_OPERATIONS_MAX, THREADS).into();
+        let mode = IoMode { direct: false, on_ring, synchronous: false };
+        Self::new(fd, "a file of the replica", mode, queue, Some(Data::new(None, false)))
+    }
+
+    /// Reads such a file, up to its end.
+    pub(crate) async fn read_lent(&self, offset: u64, len: usize) -> Result<Bytes> {
+        match self.read_cached(offset, len).await {
+            Some(cached) => Ok(cached),
+            None => read_to_known_end(self, offset, len).await,
+        }
+    }
 }
 
 /// A command that runs as root must not lock the daemons out.

@@ -9,15 +9,17 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use csnap_transport::Unreached;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::frame::Frames;
-use super::protocol::{Call, Party, Reply, Request};
+use super::lent::Borrower;
+use super::protocol::{Answer, Call, Party, Reply, Request};
 use super::wire::{self, FRAME_BYTES_MAX, Reader, Writer};
 use super::{Action, Link, Session, tls};
+use crate::posix::Engine;
 
 /// What a carrier finds out about the stores, and what it is told.
 #[derive(Default)]
@@ -34,6 +36,8 @@ pub(super) struct Findings {
 pub(super) struct Carrier {
     session: Arc<Session>,
     start: Instant,
+    /// Does the direct reads. Without it, the session asks for no permits.
+    engine: Option<Engine>,
     line: Mutex<Line>,
     findings: Mutex<Findings>,
     /// The member on this host.
@@ -73,10 +77,10 @@ enum Connection<'a> {
 }
 
 impl Carrier {
-    pub(super) fn new(session: Arc<Session>, link: Link) -> Self {
+    pub(super) fn new(session: Arc<Session>, link: Link, engine: Option<Engine>) -> Self {
         let (line, findings, local) =
             (Mutex::new(Line { link, writer: None, wakes_at: None }), Mutex::default(), Default::default());
-        Self { session, start: Instant::now(), line, findings, local }
+        Self { session, start: Instant::now(), engine, line, findings, local }
     }
 
     pub(super) fn findings(&self) -> MutexGuard<'_, Findings> {
@@ -152,11 +156,15 @@ impl Carrier {
             Connection::None => std::future::pending().await,
             Connection::Dialing(dial) => {
                 let (reader, writer) = dial.await?;
+                self.on_connected(writer, reader.borrower.is_some() && self.engine.is_some());
                 *connection = Connection::Open(reader);
-                self.on_connected(writer);
             }
             Connection::Open(reader) => {
-                let mut next = Some(reader.next(FRAME_BYTES_MAX).await.ok()?.0);
+                let slowed = reader.borrower.as_ref().map(Borrower::slowed);
+                let mut next = tokio::select! {
+                    Some(()) = OptionFuture::from(slowed) => return None,
+                    first = reader.next(FRAME_BYTES_MAX) => Some(first.ok()?.0),
+                };
                 let (mut line, now) = (self.line.lock(), self.start.elapsed());
                 while let Some(reply) = next {
                     if let Reply::Pool(_, members) = &reply
@@ -164,6 +172,11 @@ impl Carrier {
                     {
                         let local = members.iter().copied().find(is_on_this_host);
                         self.local.send_if_modified(|known| std::mem::replace(known, local) != local);
+                    }
+                    if let Reply::OutcomeAt(id, Ok(Answer::Permit(permit)), _) = &reply
+                        && let Some(lent) = reader.borrower.as_ref()?.take(self.engine.as_ref()?)
+                    {
+                        line.link.on_lent(*id, permit, lent);
                     }
                     line.link.on_reply(now, reply);
                     next = reader.arrived(FRAME_BYTES_MAX).ok()?;
@@ -173,13 +186,13 @@ impl Carrier {
         Some(())
     }
 
-    fn on_connected(&self, writer: Writer) {
+    fn on_connected(&self, writer: Writer, lends: bool) {
         let resume = self.session.is_registered().then_some(Call::Resume);
         let calls = resume.into_iter().chain([Call::WantPositions]);
         let mut line = self.line.lock();
         line.writer = Some(writer);
         line.queue(&Vec::from_iter(calls.map(|call| Request { id: 0, call })));
-        line.link.on_connected();
+        line.link.on_connected(lends);
     }
 
     async fn dial(&self, address: SocketAddr) -> Option<(Reader, Writer)> {
@@ -210,12 +223,13 @@ fn is_on_this_host(member: &SocketAddr) -> bool {
 pub(super) async fn carry_local_reads(
     session: &Arc<Session>,
     mut address: watch::Receiver<Option<SocketAddr>>,
+    engine: Option<Engine>,
 ) {
     loop {
         let link = address.borrow_and_update().map(|address| Link::new(Arc::clone(session), vec![address]));
         let carry = async {
             match link {
-                Some(link) => Carrier::new(Arc::clone(session), link).run().await,
+                Some(link) => Carrier::new(Arc::clone(session), link, engine.clone()).run().await,
                 None => std::future::pending().await,
             }
         };

@@ -99,7 +99,7 @@ async fn run(session: Arc<Session>, replicas: Vec<SocketAddr>, tell: oneshot::Se
     };
     let (count, mut link) = (replicas.len(), Link::new(Arc::clone(&session), replicas));
     pool.into_iter().for_each(|pool| link.keep_to(pool));
-    let carrier = Arc::new(Carrier::new(Arc::clone(&session), link));
+    let carrier = Arc::new(Carrier::new(Arc::clone(&session), link, None));
     session.carrier.get_or_init(|| Arc::downgrade(&carrier));
     let running = Arc::clone(&carrier);
     tokio::spawn(async move { running.run().await });
@@ -125,7 +125,7 @@ async fn run(session: Arc<Session>, replicas: Vec<SocketAddr>, tell: oneshot::Se
             .unwrap_or_else(|| "the stores do not answer, or have no quorum; see csnap store show".to_owned())
     };
     if tell.send(is_found.then_some(()).ok_or_else(why)).is_ok() && is_found {
-        let local_reads = carry_local_reads(session.local(), carrier.local.subscribe());
+        let local_reads = carry_local_reads(session.local(), carrier.local.subscribe(), None);
         tokio::join!(stay_in_touch(&session), search(&carrier), local_reads);
     }
 }

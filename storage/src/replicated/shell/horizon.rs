@@ -13,6 +13,7 @@ struct Seen {
     position: Option<Position>,
     /// The position counts only after the leader has answered a call later than this one.
     stale_through: Option<u64>,
+    era: u64,
 }
 
 impl Horizon {
@@ -24,7 +25,17 @@ impl Horizon {
 
     /// Another process has changed a file, which the answers to the calls up to `last_id` need not include.
     pub(super) fn invalidate(&self, last_id: u64) {
-        self.0.lock().stale_through = Some(last_id);
+        let mut seen = self.0.lock();
+        (seen.stale_through, seen.era) = (Some(last_id), seen.era + 1);
+    }
+
+    pub(super) fn begin_era(&self) {
+        self.0.lock().era += 1;
+    }
+
+    /// Counts the invalidations and the changes of sizes. A permit holds only in the era in which it was asked for.
+    pub(super) fn era(&self) -> u64 {
+        self.0.lock().era
     }
 
     /// A leader of an older release names no position.

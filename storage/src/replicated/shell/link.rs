@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Session;
-use super::protocol::{Outcome, Position, REPLICAS_MAX, Reply, Request};
+use super::protocol::{Outcome, Permit, Position, REPLICAS_MAX, Reply, Request};
+use super::{Lent, Session};
 
 struct Patience {
     /// A replica that is silent for this long is given up.
@@ -23,11 +23,11 @@ const WITH_LEADER: Patience = Patience {
     pause: [Duration::from_millis(5), Duration::from_millis(80)],
 };
 
+/// The local replica is given up if a read takes this long.
+pub(super) const LOCAL_READ_WITHIN: Duration = Duration::from_millis(250);
 /// Reads go to the leader during a pause, so it can be long.
-const WITH_LOCAL: Patience = Patience {
-    silence: Duration::from_millis(250),
-    pause: [Duration::from_millis(500), Duration::from_secs(8)],
-};
+const WITH_LOCAL: Patience =
+    Patience { silence: LOCAL_READ_WITHIN, pause: [Duration::from_millis(500), Duration::from_secs(8)] };
 
 /// What the caller of [`Link::poll`] does.
 #[derive(Debug, PartialEq, Eq)]
@@ -133,17 +133,22 @@ impl Link {
         }
     }
 
-    /// The replica has accepted the session.
-    pub fn on_connected(&mut self) {
+    /// The replica has accepted the session. `lends` says that files can come with permits on this connection.
+    pub fn on_connected(&mut self, lends: bool) {
         self.phase = Phase::Connected { expecting_since: None };
         self.named_pool = None;
-        self.session.on_connected();
+        self.session.on_connected(lends);
     }
 
     /// The connection broke, or could not be made.
     pub fn on_closed(&mut self, now: Duration) {
         self.replicas.rotate_left(1);
         self.rest(now);
+    }
+
+    /// Takes the files that came with the permit for request `id`. [`Self::on_reply`] must follow.
+    pub fn on_lent(&self, id: u64, permit: &Permit, lent: Lent) {
+        self.session.grant(id, permit.clone(), lent);
     }
 
     /// The replica said something.
@@ -215,7 +220,7 @@ mod tests {
         let [listed, added] = [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 7003)));
         let session = Arc::new(Session::new(1));
         let (_answer, mut link) = (session.ping(), Link::new(session, vec![listed]));
-        link.on_connected();
+        link.on_connected(false);
         link.on_reply(Duration::ZERO, Reply::Pool(7, vec![listed, added]));
         link.on_closed(Duration::ZERO);
         assert_eq!(link.poll(Duration::from_secs(1)), Some(Action::Connect(added)));
@@ -225,7 +230,7 @@ mod tests {
     fn a_stuck_local_read_is_given_up_while_others_are_answered() {
         let (session, horizon) = (Session::new(1), Arc::default());
         let mut link = Link::new(Arc::clone(session.local()), vec![([10, 0, 0, 1], 7003).into()]);
-        link.on_connected();
+        link.on_connected(false);
         let at_least = Position { group: 1, term: 1, index: 1 };
         let read = |offset| {
             Box::pin(session.ask_locally(Call::LocalRead { file: 1, offset, len: 1, at_least }, &horizon))
@@ -247,7 +252,7 @@ mod tests {
             link.on_closed(now);
             now += Duration::from_secs(1);
             assert!(matches!(link.poll(now), Some(Action::Connect(_))));
-            link.on_connected();
+            link.on_connected(false);
             let Some(Action::Send(requests)) = link.poll(now) else { panic!("it does not ask") };
             link.on_reply(now, Reply::Pool(pool, Vec::new()));
             link.on_reply(now, Reply::Outcome(requests[0].id, Ok(Answer::FreeBytes(pool))));

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::{Either, join_all, try_join_all};
 use rustix::io::Errno;
 
+use super::direct::{DirectRead, Permits};
 use super::horizon::Horizon;
 use super::protocol::{
-    Answer, Call, Change, EXTENTS_MAX, FILES_MAX, FileId, Outcome, PIECE_BYTES, Query, Refusal,
+    Answer, Call, Change, DROPS_MAX, EXTENTS_MAX, FILES_MAX, FileId, Outcome, PIECE_BYTES, Query, Refusal,
+    Row,
 };
 use super::{Address, Session, connection};
 use crate::errno::{FENCED, explained, fenced, storage_error};
@@ -25,6 +27,7 @@ use crate::{
 pub struct ReplicatedStorage {
     session: Arc<Session>,
     horizon: Arc<Horizon>,
+    uses_batches: Arc<AtomicBool>,
 }
 
 /// An open file of a [`ReplicatedStorage`].
@@ -36,6 +39,7 @@ struct Handle {
     path: String,
     may_write: bool,
     may_read_locally: AtomicBool,
+    permits: Arc<Permits>,
     opened: Opened,
 }
 
@@ -58,7 +62,7 @@ impl ReplicatedStorage {
     /// The storage of a session whose [`Link`](super::Link) the caller drives.
     #[must_use]
     pub fn of(session: Arc<Session>) -> Self {
-        Self { session, horizon: Arc::default() }
+        Self { session, horizon: Arc::default(), uses_batches: Arc::default() }
     }
 
     /// The group of stores that last answered this storage. A recovery begins a new group.
@@ -95,6 +99,7 @@ impl ReplicatedStorage {
             path: path.to_owned(),
             may_write,
             may_read_locally: AtomicBool::new(false),
+            permits: Arc::default(),
             opened: self.session.files.open(id),
         }))
     }
@@ -125,12 +130,68 @@ impl ReplicatedStorage {
             .await
     }
 
+    /// Returns whether every piece has its note; otherwise none keeps it. No piece is still in flight when a failure is reported.
+    async fn write_pieces(&self, file: &Handle, offset: u64, data: &Bytes, is_noted: bool) -> Result<bool> {
+        let is_urgent = crate::is_urgent(&file.path);
+        let is_batched = !is_urgent && self.uses_batches.load(Ordering::Relaxed);
+        let write = |piece: Range<usize>| {
+            let (offset, data) = (offset.saturating_add(piece.start as u64), data.slice(piece));
+            if is_batched {
+                let len = u32::try_from(data.len()).expect("a piece is short");
+                Either::Left(self.session.write(
+                    Row { file: file.id, offset, len, is_noted },
+                    data,
+                    &self.horizon,
+                ))
+            } else {
+                Either::Right(
+                    self.session
+                        .change(Change::Write { file: file.id, offset, is_urgent, data }, &self.horizon),
+                )
+            }
+        };
+        let outcomes = join_all(pieces(data.len()).map(write)).await;
+        let is_done = |outcome: &Outcome| is_batched && *outcome == Ok(Answer::Done);
+        let are_all_done = outcomes.iter().all(is_done);
+        if is_noted && !are_all_done {
+            let noted = pieces(data.len()).zip(&outcomes).filter(|(_, outcome)| is_done(outcome));
+            let ranges = noted.map(|(piece, _)| offset + piece.start as u64..offset + piece.end as u64);
+            // A process that cannot drop them has been fenced, and the server sees to its notes.
+            let _ = self.drop_notes_of(file, ranges.collect()).await;
+        }
+        outcomes.into_iter().try_for_each(|outcome| at(&file.path, "write", outcome).map(drop))?;
+        Ok(are_all_done)
+    }
+
+    async fn drop_notes_of(&self, file: &Handle, notes: Vec<Range<u64>>) -> Result<()> {
+        let change = |ranges: &[Range<u64>]| {
+            self.change(
+                &file.path,
+                "drop notes",
+                Change::DropNotes { file: file.id, ranges: ranges.to_vec() },
+            )
+        };
+        try_join_all(notes.chunks(DROPS_MAX).map(change)).await.map(drop)
+    }
+
+    fn begin_direct_read(&self, file: &Handle, bytes: Range<u64>) -> Option<DirectRead<'_>> {
+        file.permits.begin(file.id, bytes, self.horizon.era(), self.session.recent())
+    }
+
     async fn read_piece(&self, file: &Handle, offset: u64, len: usize) -> Result<Bytes> {
+        let bytes = offset..offset.saturating_add(len as u64);
+        if let Some(direct) = self.begin_direct_read(file, bytes.clone())
+            && let Some(data) = direct.read().await
+        {
+            return Ok(data);
+        }
         let len = u32::try_from(len).expect("a piece is short");
         // Only the leader reports an error, or the end of a file.
         if let Some(Ok(Answer::Data(data))) = self.read_locally(file, offset, len).await
             && data.len() == len as usize
         {
+            let apply = || file.permits.apply(file.id, &bytes, self.horizon.era());
+            self.session.ask_for_permit(file.id, &self.horizon, apply);
             return Ok(data);
         }
         match self.query(&file.path, "read", Query::Read { file: file.id, offset, len }).await? {
@@ -306,18 +367,7 @@ impl Storage for ReplicatedStorage {
     }
 
     async fn write(&self, file: &ReplicatedFile, offset: u64, data: Bytes) -> Result<()> {
-        let file = writable(file, "write")?;
-        let write = |piece: Range<usize>| {
-            let (offset, is_urgent) =
-                (offset.saturating_add(piece.start as u64), crate::is_urgent(&file.path));
-            self.session.change(
-                Change::Write { file: file.id, offset, is_urgent, data: data.slice(piece) },
-                &self.horizon,
-            )
-        };
-        // No piece may still be in flight when a failure is reported.
-        let outcomes = join_all(pieces(data.len()).map(write)).await;
-        outcomes.into_iter().try_for_each(|outcome| at(&file.path, "write", outcome).map(drop))
+        self.write_pieces(writable(file, "write")?, offset, &data, false).await.map(drop)
     }
 
     async fn sync(&self, _file: &ReplicatedFile) -> Result<()> {
@@ -325,7 +375,10 @@ impl Storage for ReplicatedStorage {
     }
 
     async fn set_len(&self, file: &ReplicatedFile, len: u64) -> Result<()> {
-        self.modify(file, "truncate", Change::SetLen { file: file.0.id, len }).await
+        let resized = self.modify(file, "truncate", Change::SetLen { file: file.0.id, len }).await;
+        // A permit has the file's size.
+        self.horizon.begin_era();
+        resized
     }
 
     async fn reserve(&self, _file: &ReplicatedFile, _offset: u64, _len: u64) -> Result<()> {
@@ -369,6 +422,23 @@ impl Storage for ReplicatedStorage {
         try_join_all(files.into_iter().map(|file| self.collect(Answer::Orphan(file)))).await.map(drop)
     }
 
+    async fn notes(&self, file: &ReplicatedFile) -> Result<Vec<Range<u64>>> {
+        match self.query(&file.0.path, "read notes", Query::Notes { file: file.0.id }).await? {
+            Answer::Extents(notes) => Ok(notes),
+            _ => Err(unexpected(&file.0.path)),
+        }
+    }
+
+    async fn drop_notes(&self, file: &ReplicatedFile, ranges: Vec<Range<u64>>) -> Result<()> {
+        let of_pieces = |bytes: Range<u64>| {
+            bytes
+                .clone()
+                .step_by(PIECE_BYTES)
+                .map(move |start| start..bytes.end.min(start + PIECE_BYTES as u64))
+        };
+        self.drop_notes_of(&file.0, ranges.into_iter().flat_map(of_pieces).collect()).await
+    }
+
     async fn register(&self, run: Run) -> Result<()> {
         self.change("stores", "register", Change::Register { run }).await.map(drop)
     }
@@ -380,12 +450,25 @@ impl Storage for ReplicatedStorage {
 }
 
 impl VolumeStorage for ReplicatedStorage {
+    fn use_batches(&self) {
+        self.uses_batches.store(true, Ordering::Relaxed);
+    }
+
+    async fn write_noted(&self, file: &ReplicatedFile, offset: u64, data: Bytes) -> Result<bool> {
+        self.write_pieces(writable(file, "write")?, offset, &data, true).await
+    }
+
     fn allow_local_reads(&self, file: &ReplicatedFile) {
         file.0.may_read_locally.store(true, Ordering::Relaxed);
     }
 
     fn expect_changes_of_others(&self) {
         self.session.invalidate(&self.horizon);
+    }
+
+    fn try_read(&self, file: &ReplicatedFile, offset: u64, buf: &mut [u8]) -> Option<usize> {
+        let direct = self.begin_direct_read(&file.0, offset..offset.saturating_add(buf.len() as u64))?;
+        direct.try_fill(buf).map(|()| buf.len())
     }
 
     async fn extents(

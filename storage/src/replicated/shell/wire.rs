@@ -17,7 +17,8 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use super::frame::{self, BODY_BYTES_MAX, Decoder, FrameError, Frames, VERSION_NEWEST};
+use super::frame::{self, BODY_BYTES_MAX, Decoder, FrameError, Frames, VERSION_NEWEST, VERSION_OLDEST};
+use super::lent::{Borrower, Lender, SharedBoard};
 use super::protocol::{Hello, Party, VERSION, Welcome};
 
 /// The longest message: a replica's whole state, or a listing of a pool's files.
@@ -31,14 +32,14 @@ const GREETING_BYTES_MAX: usize = 1024;
 /// A store gives up a connection to another whose data stays unacknowledged for this long. It may still hear that store by another path.
 const PEER_TIMEOUT_MS: u32 = 2000;
 
-async fn greet(stream: &mut WriteHalf, message: &impl Serialize) -> io::Result<()> {
-    stream.write_all(&frame::greeting(message)).await?;
+async fn greet(stream: &mut WriteHalf, message: &impl Serialize, version: u8) -> io::Result<()> {
+    stream.write_all(&frame::greeting(message, version)).await?;
     stream.flush().await
 }
 
-/// Refuses a peer whose newest protocol is older than this release's. Both sides show the text.
+/// Refuses a peer whose newest protocol is too old. Both sides show the text.
 fn check_version(version: u8) -> Welcome {
-    if version < VERSION_NEWEST {
+    if version < VERSION_OLDEST {
         return Err(format!(
             "store protocol {version} is no longer supported; upgrade every host to csnap 0.4 first"
         ));
@@ -51,11 +52,15 @@ pub struct Writer {
     stream: WriteHalf,
     unsent: VecDeque<Bytes>,
     unsent_bytes: usize,
+    /// The newest version that both sides speak.
+    pub version: u8,
+    /// Of a store, towards a client that can read its files.
+    pub lender: Option<Lender>,
 }
 
 impl Writer {
-    fn new(stream: WriteHalf) -> Self {
-        Self { stream, unsent: VecDeque::new(), unsent_bytes: 0 }
+    fn new(stream: WriteHalf, version: u8) -> Self {
+        Self { stream, unsent: VecDeque::new(), unsent_bytes: 0, version, lender: None }
     }
 
     pub(super) fn queue(&mut self, frames: Frames) {
@@ -125,6 +130,7 @@ pub struct Reader {
     first: Option<(ReadHalf, WriteHalf)>,
     peer: Option<SocketAddr>,
     decoder: Decoder,
+    pub(super) borrower: Option<Borrower>,
 }
 
 impl Reader {
@@ -133,7 +139,7 @@ impl Reader {
     pub fn of(mut stream: Stream) -> (Self, WriteHalf) {
         let peer = stream.peer_address();
         let (stream, writer) = stream.into_split();
-        (Self { stream, first: None, peer, decoder: Decoder::default() }, writer)
+        (Self { stream, first: None, peer, decoder: Decoder::default(), borrower: None }, writer)
     }
 
     /// As [`Stream::peer_address`].
@@ -182,17 +188,22 @@ impl Reader {
 /// The other side went away, or did not say hello.
 pub async fn accept(
     stream: Stream,
+    board: &SharedBoard,
     judge: impl FnOnce(Hello) -> Welcome,
 ) -> io::Result<Result<(Party, Reader, Writer), String>> {
-    let (mut reader, mut stream) = Reader::of(stream);
+    let (mut reader, stream) = Reader::of(stream);
     let (hello, version): (Hello, _) = reader.until(|decoder| decoder.greeting(GREETING_BYTES_MAX)).await?;
     let welcome = judge(hello).and_then(|()| check_version(version));
-    let _ = greet(&mut stream, &welcome).await;
-    let mut writer = Writer::new(stream);
+    let mut writer = Writer::new(stream, version.clamp(VERSION_OLDEST, VERSION_NEWEST));
+    let _ = greet(&mut writer.stream, &welcome, writer.version).await;
     if welcome.is_ok() && matches!(hello.party, Party::LocalClient(_)) {
         let rendezvous = Rendezvous::new()?;
         writer.send(&rendezvous.ticket).await?;
-        switch_to(rendezvous.accept().await?, &mut reader, &mut writer);
+        let socket = rendezvous.accept().await?;
+        if writer.version > VERSION_OLDEST {
+            writer.lender = Some(Lender::offer(&socket, board)?);
+        }
+        switch_to(socket, &mut reader, &mut writer);
     }
     Ok(welcome.map(|()| (hello.party, reader, writer)))
 }
@@ -231,14 +242,18 @@ pub async fn connect(
         },
     };
     let (mut reader, mut stream) = Reader::of(stream);
-    greet(&mut stream, &Hello { version: VERSION, party }).await?;
+    greet(&mut stream, &Hello { version: VERSION, party }, VERSION_NEWEST).await?;
     let (welcome, version): (Welcome, _) =
         reader.until(|decoder| decoder.greeting(GREETING_BYTES_MAX)).await?;
     welcome.and_then(|()| check_version(version)).map_err(Unreached::Refused)?;
-    let mut writer = Writer::new(stream);
+    let mut writer = Writer::new(stream, version.min(VERSION_NEWEST));
     if matches!(party, Party::LocalClient(_)) {
         let (ticket, _): (Ticket, _) = reader.next(GREETING_BYTES_MAX).await?;
-        switch_to(ticket.connect().await?, &mut reader, &mut writer);
+        let socket = ticket.connect().await?;
+        if writer.version > VERSION_OLDEST {
+            reader.borrower = Some(Borrower::accept(&socket).await?);
+        }
+        switch_to(socket, &mut reader, &mut writer);
     }
     Ok((reader, writer))
 }
@@ -255,9 +270,13 @@ mod tests {
         let hello = postcard::to_stdvec(&Hello { version: VERSION, party: Party::Peer }).unwrap();
         let len = u32::try_from(hello.len()).unwrap().to_le_bytes();
         stream.write_all(&[&len, &hello[..]].concat()).await.unwrap();
-        let why = accept(Stream::Unix(ours), |_| Ok(())).await.unwrap().err().unwrap();
+        let why = accept(Stream::Unix(ours), &SharedBoard::new().unwrap(), |_| Ok(()))
+            .await
+            .unwrap()
+            .err()
+            .unwrap();
         assert!(why.ends_with("upgrade every host to csnap 0.4 first"), "{why}");
         let told = reader.until(|decoder| decoder.greeting::<Welcome>(GREETING_BYTES_MAX)).await.unwrap();
-        assert_eq!(told, (Err(why), VERSION_NEWEST));
+        assert_eq!(told, (Err(why), VERSION_OLDEST));
     }
 }

@@ -5,7 +5,7 @@ use crate::canary::Flaw;
 use crate::core::consensus::{Consensus, WINDOW_SEGMENTS};
 use crate::core::turn::{Life, Turn};
 use crate::core::{ConnId, Output};
-use crate::disk::{Head, Job};
+use crate::disk::{Encoded, Head, Job};
 use crate::len_of;
 use crate::state::{Local, State};
 
@@ -19,7 +19,7 @@ const JOURNAL_GROWS_ABOVE_SEGMENTS: u64 = 24;
 pub(super) enum Checkpointing {
     No,
     /// The checkpoint is encoded, and waits until its entry is applied.
-    Waiting(Prepared, bytes::Bytes),
+    Waiting(Prepared, Encoded),
     /// The write began at this tick.
     Writing(Prepared, u64),
 }
@@ -103,10 +103,13 @@ impl Applying {
     }
 
     /// A whole checkpoint is due once the deltas are as large as the last whole one, and as a segment.
-    fn encode_checkpoint(&mut self, turn: &mut Turn, head: &Head, must_be_whole: bool) -> bytes::Bytes {
+    fn encode_checkpoint(&mut self, turn: &mut Turn, head: &Head, must_be_whole: bool) -> Encoded {
         let (delta, room) = (turn.state_mut().take_delta(&self.saved), self.delta_bytes_left);
-        let is_whole = must_be_whole || room == 0;
-        let bytes = if is_whole { head.encode(turn.state()) } else { head.encode_delta(&delta) };
+        let has_notes = turn.state().notes.is_some();
+        let changes_format = std::mem::replace(&mut self.stores_notes, has_notes) != has_notes;
+        let is_whole = must_be_whole || room == 0 || changes_format;
+        let bytes =
+            if is_whole { head.encode(turn.state()) } else { head.encode_delta(&delta, turn.state()) };
         let len = (bytes.len() as u64).next_multiple_of(crate::BLOCK);
         self.delta_bytes_left = if is_whole { len.max(turn.segments(1)) } else { room.saturating_sub(len) };
         bytes

@@ -55,6 +55,8 @@ pub(super) struct Applying {
 
     /// The bytes that deltas may still take. At 0, the next checkpoint is whole.
     delta_bytes_left: u64,
+    /// The last whole checkpoint has the format with notes.
+    stores_notes: bool,
     /// The operators whose scrub waits for a checkpoint that needs no segment before this one.
     scrubs: Vec<(ConnId, u64)>,
     /// The last entry of the journal at the start.
@@ -82,6 +84,7 @@ impl Applying {
             saved,
 
             delta_bytes_left: 0,
+            stores_notes: false,
             scrubs: Vec::new(),
             recovered,
             agreed_bytes: 0,
@@ -222,16 +225,18 @@ impl Applying {
             0,
         );
         let (mut syncs, mut files_with_sync) = (0, BTreeSet::new());
-        for (index, (file, effect)) in self.overlay.after(applied) {
+        let mut previous = applied;
+        for &(index, ref file, ref effect) in self.overlay.after(applied) {
             // The disk may do a job without yielding.
-            let is_long = bytes > job_bytes_max(turn) || effects.len() == JOB_EFFECTS_MAX;
+            let is_long = bytes > job_bytes_max(turn) || effects.len() >= JOB_EFFECTS_MAX;
             let begins_batch =
                 !is_batched(effect) || effects.last().is_some_and(|(_, last)| !is_batched(last));
             if begins_batch {
                 syncs += std::mem::take(&mut files_with_sync).len();
             }
             files_with_sync.extend(edges_of(effect).map(|_| *file));
-            if index > last || is_long || syncs >= JOB_SYNCS_MAX {
+            let begins_entry = std::mem::replace(&mut previous, index) < index;
+            if begins_entry && (index > last || is_long || syncs >= JOB_SYNCS_MAX) {
                 last = last.min(index - 1);
                 break;
             }

@@ -309,7 +309,10 @@ impl Consensus {
             // The asker's fetches may arrive before its next report says that it resyncs.
             let asker = self.group.heard.values_mut().filter(|heard| heard.id == from);
             asker.for_each(|heard| heard.is_behind = true);
-            self.send(turn, from, Body::State(encode(turn.state())));
+            let state = turn.state();
+            let noted = state.notes.as_ref().map(|notes| Body::NotedState(encode(&(state, notes))));
+            let body = noted.unwrap_or_else(|| Body::State(encode(state)));
+            self.send(turn, from, body);
         }
     }
 

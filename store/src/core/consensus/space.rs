@@ -19,9 +19,9 @@ const _: () = assert!(COUNTS_AGAIN_SEGMENTS > RESERVE_SEGMENTS[0]);
 /// The leader's figure of free space is up to two reports old. So between two measurements, the leader admits only this fraction of it.
 const SPACE_SHARES: u64 = 4;
 
-/// The space that a write may take: its data, the rest of a block, and a page of checksums.
-pub(crate) fn space_of(data: &[u8]) -> u64 {
-    data.len() as u64 + 2 * BLOCK
+/// The space that `count` writes may take: their data, and for each the rest of a block and a page of checksums.
+pub(crate) fn space_of(data: &[u8], count: usize) -> u64 {
+    data.len() as u64 + 2 * BLOCK * count as u64
 }
 
 impl Consensus {

@@ -55,7 +55,7 @@ pub(crate) fn copy_again(turn: &mut Turn, file: FileId, bytes: &Range<u64>) {
 pub(crate) fn copy_journal_again(turn: &mut Turn, consensus: &Consensus) {
     if turn.state().local.unfinished.is_some() {
         let mut later = turn.state().clone();
-        let effects = consensus.log().recent().filter_map(|entry| later.replay(&entry));
+        let effects = consensus.log().recent().flat_map(|entry| later.replay(&entry));
         for (file, effect) in Vec::from_iter(effects) {
             copy_again(turn, file, &effect.bytes());
         }

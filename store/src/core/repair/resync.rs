@@ -19,7 +19,7 @@ use crate::core::{Lower, REPORT_TICKS};
 use crate::disk::journal::Hard;
 use crate::disk::{Head, Job, READ_BYTES_MAX, Shape};
 use crate::message::{Body, Condition, NUMBER_MAX, Piece};
-use crate::state::{Local, State, Unfinished};
+use crate::state::{Local, Notes, State, Unfinished};
 use crate::{BLOCK, ReplicaId, message};
 
 /// A request without an answer is repeated after this long.
@@ -179,7 +179,7 @@ impl Repair {
                 && state.index.max(state.term) <= NUMBER_MAX
         };
         if let Some(resync) = self.resync.as_ref().filter(|resync| resync.source == from)
-            && let Some(state) = postcard::from_bytes(bytes).ok().filter(is_sound)
+            && let Some(state) = decode_state(bytes).ok().filter(is_sound)
             && resync
                 .copying
                 .as_ref()
@@ -402,6 +402,12 @@ impl Repair {
     pub(crate) fn cancel_resync(&mut self, turn: &mut Turn) {
         self.set_resync(turn, None);
     }
+}
+
+fn decode_state(bytes: &[u8]) -> postcard::Result<State> {
+    let (mut state, rest) = postcard::take_from_bytes::<State>(bytes)?;
+    state.notes = Notes::decode_rest(rest)?;
+    Ok(state)
 }
 
 /// Plans to copy what an earlier resync has left, and what has changed since its state.

@@ -9,6 +9,7 @@ use csnap_storage::replicated::protocol::{
 };
 
 use super::Serving;
+use super::local_reads::Wanted;
 use crate::canary::Flaw;
 use crate::core::consensus::{Consensus, cost, space_of, work_of};
 use crate::core::{ConnId, Lower, Output, Turn};
@@ -47,6 +48,15 @@ pub(super) struct Clients {
     last_request: Option<u64>,
 }
 
+/// The data of a change, the number of its writes, and whether they are urgent.
+fn written_by(change: &Change) -> Option<(&[u8], usize, bool)> {
+    match change {
+        Change::Write { is_urgent, data, .. } => Some((data, 1, *is_urgent)),
+        Change::Writes { rows, data } => Some((data, rows.len(), false)),
+        _ => None,
+    }
+}
+
 impl Clients {
     /// The number of client processes. A process may have several connections.
     pub(super) fn count(&self) -> usize {
@@ -69,7 +79,14 @@ impl Serving {
                 self.on_local_read(
                     &lower.turn,
                     Asker { at_least: Some(at_least), ..asker },
-                    Query::Read { file, offset, len },
+                    Wanted::Read(Query::Read { file, offset, len }),
+                );
+            }
+            Call::AskPermit { file, zone, at_least } => {
+                self.on_local_read(
+                    &lower.turn,
+                    Asker { at_least: Some(at_least), ..asker },
+                    Wanted::Permit { file, zone },
                 );
             }
             _ if !lower.consensus.leads() => self.redirect(&mut lower.turn, &lower.consensus, conn),
@@ -148,12 +165,12 @@ impl Serving {
             work = work.saturating_sub(work_of(&command));
             room = room.saturating_sub(cost(&[]));
             if let Command::Change { change, .. } = &mut command
-                && let Some(Change::Write { is_urgent, data, .. }) = change
+                && let Some((data, count, is_urgent)) = change.as_ref().and_then(written_by)
             {
                 room = room.saturating_sub(data.len() as u64);
-                if has_space[usize::from(*is_urgent)] {
-                    space = space.saturating_sub(space_of(data));
-                    consensus.gauge_mut().admitted_bytes += space_of(data);
+                if has_space[usize::from(is_urgent)] {
+                    space = space.saturating_sub(space_of(data, count));
+                    consensus.gauge_mut().admitted_bytes += space_of(data, count);
                 } else {
                     *change = None;
                 }
@@ -235,6 +252,9 @@ impl Serving {
             }),
             Query::List { path } => names.list(&path).map(Answer::Names),
             Query::Orphans => Ok(Answer::Orphans(names.orphans())),
+            Query::Notes { file } => names.size(file).map(|_| {
+                Answer::Extents(turn.state().notes.iter().flat_map(|notes| notes.of(file)).collect())
+            }),
             Query::FreeBytes => Ok(Answer::FreeBytes(consensus.usable_bytes(turn))),
             Query::Stat { file } => return self.examine(turn, applying, asker, file, None),
             Query::Extents { file, bytes, most } => {

@@ -2,13 +2,16 @@
 //!
 //! A client names an agreed entry that includes every change that the client must see. Any later state will do too, so no lease and no
 //! clock is involved. A read that would take long ends in a redirect, and the client asks the leader.
+//!
+//! A permit for direct reads is granted under the same conditions.
 
-use csnap_storage::replicated::protocol::Query;
+use csnap_storage::replicated::protocol::{Answer, FileId, Permit, Query, Refusal};
 
 use super::Serving;
 use super::clients::Asker;
 use crate::canary::Flaw;
-use crate::core::{Applying, Consensus, Lower, Turn};
+use crate::core::{Applying, Consensus, Lower, Output, Turn};
+use crate::disk::Job;
 
 /// A read waits for its entry for at most this many ticks.
 const WAIT_TICKS: u64 = 2;
@@ -16,13 +19,18 @@ const WAIT_TICKS: u64 = 2;
 /// A read that waits for its entry.
 pub(super) struct Early {
     asker: Asker,
-    query: Query,
+    wanted: Wanted,
     until: u64,
 }
 
+pub(super) enum Wanted {
+    Read(Query),
+    Permit { file: FileId, zone: u64 },
+}
+
 impl Serving {
-    pub(super) fn on_local_read(&mut self, turn: &Turn, asker: Asker, query: Query) {
-        self.early_reads.push(Early { asker, query, until: turn.ticks() + WAIT_TICKS });
+    pub(super) fn on_local_read(&mut self, turn: &Turn, asker: Asker, wanted: Wanted) {
+        self.early_reads.push(Early { asker, wanted, until: turn.ticks() + WAIT_TICKS });
     }
 
     /// Takes the positions of local reads as agreed, which a follower would otherwise learn only from the next heartbeat. If the follower's
@@ -39,13 +47,34 @@ impl Serving {
     pub(crate) fn begin_local_reads(&mut self, lower: &mut Lower) {
         for read in std::mem::take(&mut self.early_reads) {
             if self.can_answer(&lower.turn, &lower.applying, read.asker) {
-                self.on_query(lower, read.asker, read.query);
+                match read.wanted {
+                    Wanted::Read(query) => self.on_query(lower, read.asker, query),
+                    Wanted::Permit { file, zone } => {
+                        self.last_permit += 1;
+                        self.permits.insert(self.last_permit, (read.asker, file));
+                        lower.turn.output(Output::Start(Job::Permit { id: self.last_permit, file, zone }));
+                    }
+                }
             } else if lower.turn.ticks() < read.until && has_whole_state(&lower.turn, &lower.applying) {
                 self.early_reads.push(read);
             } else {
                 self.give_up_if_local(&mut lower.turn, &lower.consensus, read.asker);
             }
         }
+    }
+
+    /// Whatever has happened since the disk prepared the permit has either revoked it, or ends in a redirect here.
+    pub(crate) fn on_permit(&mut self, lower: &mut Lower, id: u64, permit: Option<Permit>) {
+        let Lower { turn, consensus, applying } = lower;
+        let (asker, file) = self.permits.remove(&id).expect("it was asked for");
+        if !self.can_answer(turn, applying, asker) {
+            return self.give_up_if_local(turn, consensus, asker);
+        }
+        let floor = asker.at_least.expect("a permit is local").index.max(applying.replay_until());
+        let outcome = turn.state().names.size(file).and_then(|size_bytes| {
+            Ok(Answer::Permit(Box::new(Permit { floor, size_bytes, ..permit.ok_or(Refusal::NotFound)? })))
+        });
+        self.answer(turn, asker, outcome);
     }
 
     /// Checked again when the disk has answered, because a read returns the state of that moment.

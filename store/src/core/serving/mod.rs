@@ -11,9 +11,11 @@ mod orders;
 mod reads;
 mod walk;
 
+use std::collections::BTreeMap;
+
 use csnap_storage::replicated::protocol::FileId;
 
-use self::clients::Clients;
+use self::clients::{Asker, Clients};
 use self::local_reads::Early;
 pub(super) use self::orders::list_files;
 use self::reads::Reads;
@@ -27,6 +29,9 @@ pub(super) struct Serving {
     clients: Clients,
     reads: Reads,
     early_reads: Vec<Early>,
+    /// The permits that the disk is preparing, by the id of their job.
+    permits: BTreeMap<u64, (Asker, FileId)>,
+    last_permit: u64,
     /// The operator who waits for a change of the group.
     operator: Option<(ConnId, GroupChange)>,
     /// The result of the monthly scrub's read, until it is passed to the repair part.

@@ -154,6 +154,11 @@ fn describe(command: Option<Command>, paths: &BTreeMap<FileId, &str>, members: &
             Change::Write { file, offset, data, .. } => {
                 format!("write {} bytes at {offset} of {}", data.len(), name(file))
             }
+            Change::Writes { rows, data } => match &rows[..] {
+                [row] => format!("write {} bytes at {} of {}", row.len, row.offset, name(row.file)),
+                _ => format!("write {} bytes in {} places", data.len(), rows.len()),
+            },
+            Change::DropNotes { file, ranges } => format!("drop {} notes of {}", ranges.len(), name(file)),
             Change::Punch { file, bytes } => {
                 format!("punch {}..{} of {}", bytes.start, bytes.end, name(file))
             }

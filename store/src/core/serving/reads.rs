@@ -19,7 +19,7 @@ use crate::core::repair::{Repair, runs_of};
 use crate::core::{ConnId, Consensus, Lower, Output, Turn};
 use crate::disk::{Blocks, Job, READ_BYTES_MAX, sum_of};
 use crate::message::{Body, Piece, Response, are_blocks};
-use crate::state::Command;
+
 use crate::{BLOCK, ReplicaId, blocks_around, len_of};
 
 /// The most bytes of reads in flight.
@@ -370,11 +370,7 @@ impl Serving {
 fn keep_untorn(turn: &Turn, consensus: &Consensus, file: FileId, blocks: &mut Vec<u64>) {
     let mut state = turn.state().clone();
     for entry in consensus.log().recent().filter(|entry| entry.index > turn.state().index) {
-        state.index = entry.index;
-        if let Some(Command::Change { session, number, answered, change }) = Command::decode(&entry.command)
-            && let Some((changed, effect)) = state.apply(session, number, answered, change).effect
-            && changed == file
-        {
+        for (_, effect) in state.replay(&entry).into_iter().filter(|(changed, _)| *changed == file) {
             blocks.retain(|block| !blocks_around(&effect.bytes()).contains(block));
         }
     }

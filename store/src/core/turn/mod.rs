@@ -157,7 +157,9 @@ impl Turn {
     }
 
     pub(super) fn set_resync_stage(&mut self, stage: ResyncStage) {
-        self.resync = stage;
+        if std::mem::replace(&mut self.resync, stage) != stage {
+            self.out.push(Output::Revoke);
+        }
     }
 
     pub(super) fn failure(&self) -> Option<&str> {
@@ -167,6 +169,7 @@ impl Turn {
     pub(super) fn set_failure(&mut self, why: String) {
         assert!(self.failure.is_none(), "a store fails once");
         self.failure = Some(why);
+        self.out.push(Output::Revoke);
     }
 
     pub(super) fn wants_checkpoint(&self) -> bool {

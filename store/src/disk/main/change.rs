@@ -16,11 +16,11 @@ use csnap_storage::{BLOCK_BYTES, VolumeStorage};
 use super::sums::NewSums;
 use super::{Main, Pair, read_exact};
 use crate::canary::Flaw;
-use crate::disk::checksums::{REGION_SPAN, UNKNOWN, bytes_of, spans, sum_of};
 use crate::disk::{Result, sectors};
 use crate::message::Piece;
 use crate::state::Effect;
 use crate::{BLOCK, blocks_around, len_of};
+use csnap_storage::replicated::sums::{REGION_SPAN, UNKNOWN, bytes_of, spans, sum_of};
 
 /// A resync syncs after so many bytes, so that no sync takes long enough to pass for a hung disk.
 const PATCHED_BYTES_MAX: u64 = 64 << 20;
@@ -97,6 +97,7 @@ impl<S: VolumeStorage> Main<S> {
 
     /// Writes what another replica has sent. The blocks that were damaged there are damaged here too.
     pub(in crate::disk) async fn patch(&self, pieces: Vec<(FileId, Piece)>) -> Result<()> {
+        self.revoke_all();
         self.unlink_released().await?;
         for (file, piece) in pieces {
             let pair = self.pair_to_change(file).await?;

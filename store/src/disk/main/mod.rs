@@ -1,6 +1,7 @@
 //! The main store: each file's content, and beside it a checksum for each block.
 //!
-//! This file opens, syncs and removes files; `change` writes them, `read` reads them, `sums` keeps their checksums, and `usage` measures them.
+//! This file opens, syncs and removes files; `change` writes them, `read` reads them, `sums` keeps their checksums, `usage` measures them,
+//! and `permits` lets clients read them.
 //!
 //! Invariants:
 //! - [`Written`] alone says where a file has data. A hole, a short file or a zeroed checksum inside a written region is damage;
@@ -8,6 +9,7 @@
 //! - a file may be longer or shorter here than the state says.
 
 mod change;
+mod permits;
 mod read;
 mod sums;
 mod usage;
@@ -24,14 +26,16 @@ use csnap_storage::{Access, StorageError, VolumeStorage};
 use futures_util::future::join_all;
 
 pub(crate) use self::change::{edges_of, is_batched};
+use self::permits::Permits;
 pub use self::read::Blocks;
 pub(crate) use self::read::READ_BYTES_MAX;
-use super::checksums::{self, LISTED_MAX, STAMP_BYTES};
 use super::progress::Progress;
 use super::written::Written;
 use super::{DiskError, Result, Sizes, if_found, private, sectors, sync_dir};
 use crate::canary::Flaw;
 use crate::{BLOCK, ReplicaId, len_of};
+use csnap_storage::replicated::board::Board;
+use csnap_storage::replicated::sums::{self as checksums, LISTED_MAX, STAMP_BYTES, STAMPS_PER_RUN};
 
 pub(super) const FILES: &str = "files";
 pub(super) const SUMS: &str = "sums";
@@ -78,6 +82,7 @@ struct Inner<F> {
     unreadable: BTreeMap<FileId, StorageError>,
     syncs: Syncs,
     usage: usage::Usage,
+    permits: Permits,
 }
 
 /// The kernel reports an error to only one of two syncs of a file, so a checkpoint also depends on those that changes make by themselves.
@@ -101,6 +106,8 @@ pub(super) struct Main<S: VolumeStorage> {
     storage: S,
     id: ReplicaId,
     listed_max: usize,
+    /// The stamps of this run begin here.
+    first_stamp: u64,
     inner: RefCell<Inner<S::File>>,
 }
 
@@ -135,7 +142,8 @@ impl<S: VolumeStorage> Main<S> {
         sizes: Sizes,
     ) -> Self {
         // Above every stamp of an earlier start, also one that a power loss has undone.
-        let clock = written.files.values().map(|file| file.stamp).fold(starts << 40, u64::max);
+        let clock = starts * STAMPS_PER_RUN;
+        assert!(written.last_run() < starts || starts == 0, "a run begins above every stamp");
         let inner = Inner {
             written,
             pairs: BTreeMap::new(),
@@ -149,9 +157,10 @@ impl<S: VolumeStorage> Main<S> {
             unreadable: BTreeMap::new(),
             syncs: Syncs::default(),
             usage: usage::Usage::default(),
+            permits: Permits::new(Board::private(1).into()),
         };
         let listed_max = len_of(0..sizes.segment_bytes / SEGMENT_BYTES_PER_LISTED).min(LISTED_MAX);
-        Self { storage, id, listed_max, inner: RefCell::new(inner) }
+        Self { storage, id, listed_max, first_stamp: clock, inner: RefCell::new(inner) }
     }
 
     pub(super) fn allow_open(&self, files: usize) {
@@ -225,7 +234,8 @@ impl<S: VolumeStorage> Main<S> {
     /// Creates the file if it is not written.
     async fn pair_to_change(&self, file: FileId) -> Result<Pair<S::File>> {
         if let Some(pair) = self.pair(file).await? {
-            return self.check_stamp(&pair).await.map(|()| pair);
+            self.check_stamp(&pair).await?;
+            return self.stamp_for_this_run(&pair).await.map(|()| pair);
         }
         let pair = self.open(file, true).await?;
         self.cut_short(&pair).await?;
@@ -267,6 +277,7 @@ impl<S: VolumeStorage> Main<S> {
         sectors::write(&self.storage, &pair.sums, 0, checksums::encode_stamp(self.id, pair.id, stamp).into())
             .await?;
         self.note_change(pair, |written| written.files.or_default(pair.id).stamp = stamp);
+        self.inner.borrow().permits.show_stamp(pair.id, stamp);
         let is_due = self.inner.borrow().dirty.len() >= self.inner.borrow().open_max / 2;
         if is_due { self.sync().await } else { Ok(()) }
     }
@@ -287,6 +298,7 @@ impl<S: VolumeStorage> Main<S> {
         let synced = self.storage.sync_together(&files).await;
         if let Err(error) = &synced {
             self.inner.borrow_mut().syncs.failure.get_or_insert(error.clone().into());
+            self.revoke_all();
             // The error may be that of any file.
             let open = Vec::from_iter(self.inner.borrow().pairs.values().cloned());
             for file in files.iter().chain(open.iter().flat_map(|pair| [&pair.data, &pair.sums])) {
@@ -400,8 +412,10 @@ impl<S: VolumeStorage> Main<S> {
     /// Frees a file's space at once. Its names stay for as long as a checkpoint expects them.
     async fn remove(&self, file: FileId) -> Result<()> {
         let Some(pair) = self.pair(file).await? else { return Ok(()) };
+        self.stamp_for_this_run(&pair).await?;
         {
             let inner = &mut *self.inner.borrow_mut();
+            inner.permits.revoke_regions(file, inner.written.regions(file, 0..u64::MAX));
             inner.written.remove_file(file);
             inner.pairs.remove(&file);
             inner.dirty.remove(&file);

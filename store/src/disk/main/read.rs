@@ -8,9 +8,9 @@ use csnap_storage::{BLOCK_BYTES, NO_MORE_DATA, VolumeStorage};
 
 use super::{Main, Pair, padded};
 use crate::canary::Flaw;
-use crate::disk::checksums::{REGION_SPAN, bytes_of, spans, sum_of};
 use crate::disk::{Result, sectors};
 use crate::{BLOCK, blocks_around, len_of};
+use csnap_storage::replicated::sums::{REGION_SPAN, bytes_of, spans, sum_of};
 
 /// The most that one read returns.
 pub(crate) const READ_BYTES_MAX: u64 = 1 << 20;

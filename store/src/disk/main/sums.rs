@@ -11,13 +11,13 @@ use csnap_storage::replicated::protocol::FILE_BYTES_MAX;
 use csnap_storage::{BLOCK_BYTES, VolumeStorage};
 
 use super::{Main, Pair};
-use crate::disk::checksums::{
-    self, Layout, REGION_SPAN, SECTOR_BYTES, SECTOR_SPAN, SECTORS_PER_REGION, SUMS_PER_SECTOR, Sums, UNKNOWN,
-    bytes_of, list_at, spans,
-};
-use crate::disk::written::Form;
 use crate::disk::{Result, sectors};
 use crate::{BLOCK, len_of};
+use csnap_storage::replicated::sums::Form;
+use csnap_storage::replicated::sums::{
+    self as checksums, Layout, REGION_SPAN, SECTOR_BYTES, SECTOR_SPAN, SECTORS_PER_REGION, SUMS_PER_SECTOR,
+    Sums, UNKNOWN, bytes_of, list_at, spans,
+};
 
 /// Checksums to store, by the offset of their block.
 pub(super) type NewSums = BTreeMap<u64, u32>;
@@ -115,6 +115,7 @@ impl<S: VolumeStorage> Main<S> {
 
     fn note_form(&self, pair: &Pair<S::File>, region: u64, form: Form) {
         if self.written().form(pair.id, region) != Some(form) {
+            self.inner.borrow().permits.revoke_regions(pair.id, [region]);
             self.note_change(pair, |written| written.add(pair.id, region, form));
         }
     }
@@ -172,7 +173,9 @@ impl<S: VolumeStorage> Main<S> {
         sums: &mut NewSums,
     ) -> Result<()> {
         let regions = blocks.start.div_ceil(REGION_SPAN)..blocks.end / REGION_SPAN;
-        if self.inner.borrow_mut().written.remove(pair.id, regions.clone()) {
+        let removed = self.inner.borrow_mut().written.remove(pair.id, regions.clone());
+        if !removed.is_empty() {
+            self.inner.borrow().permits.revoke_regions(pair.id, removed);
             let layout = self.written().layout(pair.id);
             for bytes in layout.freed_by(regions, |regions| self.are_unwritten(pair, regions)) {
                 self.punch(&pair.sums, bytes).await?;

@@ -138,7 +138,7 @@ impl ExporterProc {
             sim.tally.reached("a clone read its in-place parent");
             host.base = sim.model.bases[&base].clone();
         }
-        let job = attachment.files.job(op, data).copying(ahead);
+        let job = attachment.files.job(op, data).copying(ahead).dropping(attachment.core.take_notes(io));
         sim.tally.did("copies ahead of a log", (job.op() != op).into());
         attachment.started.push((io, job, host));
     }
@@ -184,8 +184,10 @@ impl ExporterProc {
             running.buffer[index(at)..][..data.len()].copy_from_slice(data);
         }
         let is_copy_up = matches!(op, IoOp::Raise { .. });
-        // A copy-up by one of several writers counts when the server has recorded it.
-        if let Some(request) = changing_request(op).filter(|_| !(is_copy_up && attachment.is_multi)) {
+        // Without a redo file, a copy-up counts when it is answered.
+        if let Some(request) = changing_request(op)
+            .filter(|_| !(is_copy_up && (attachment.is_multi || sim.plan.are_writes_durable())))
+        {
             // After the attachment has ended, a copy-up reaches the layer but is never reported to the server.
             let in_vain = is_copy_up && attachment.error.is_some();
             if let Some((layer, range)) = host.copied_up.get().filter(|_| !in_vain) {
@@ -195,6 +197,10 @@ impl ExporterProc {
         }
         if let Some(geometry) = attachment.geometry.as_ref().filter(|_| host.discards_records.get()) {
             sim.hosts[self.host.0].redo.remove(&(self.instance, geometry.volume));
+        }
+        if matches!(result, Ok(Found::Noted)) {
+            sim.tally.did("copy-ups with a note", 1);
+            self.step(sim, number, Input::Noted { io });
         }
         self.step(sim, number, Input::IoDone { io, result: result.map(drop) });
     }

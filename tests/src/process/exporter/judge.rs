@@ -4,7 +4,7 @@
 use csnap_client::core::{Op, RequestError, RequestKey};
 use csnap_proto::Frame;
 use csnap_proto::message::operate::RefusalKind;
-use csnap_proto::message::volume::{FromServer, Head, ToServer};
+use csnap_proto::message::volume::{FromServer, ToServer};
 
 use super::{Attachment, Running};
 use crate::model::Stamp;
@@ -49,9 +49,8 @@ impl Attachment {
 
     pub(super) fn on_success(&mut self, sim: &mut Sim, running: &Running) {
         let now = sim.instant();
-        // The manual promises this of in-place volumes on Ceph and on replicated pools.
-        let needs_no_flush = sim.plan.are_writes_durable()
-            && self.geometry.as_ref().is_some_and(|geometry| !matches!(geometry.head, Head::Thin { .. }));
+        // The manual promises this on Ceph and on replicated pools.
+        let needs_no_flush = sim.plan.are_writes_durable();
         let model = &mut sim.model;
         let volume = &mut model.volumes[self.what.volume];
         let verdict = match (running.op, self.what.snapshot) {

@@ -326,6 +326,7 @@ impl ExporterProc {
             attach,
             unique_cache_bytes: sim.plan.unique_cache_bytes,
             writeback_bytes: sim.plan.writeback_bytes,
+            keeps_notes: sim.plan.are_writes_durable(),
             canaries: sim.plan.canaries.client,
         };
         let number = what.number;
@@ -428,6 +429,7 @@ impl ExporterProc {
         match output {
             // Nobody has volumes in turn here.
             Output::Wanted | Output::Limit(_) => {}
+            Output::UseBatches => attachment.files.use_batches(),
             Output::PlacesForgotten => attachment.files.close_unwritten(),
             Output::Grown { size_bytes } => {
                 sim.tally.reached("a volume grew under its guest");

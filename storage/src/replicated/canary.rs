@@ -1,5 +1,5 @@
-//! Deliberate breaks of the store's safety rules, each of which the simulation must catch. Without the feature `canary`
-//! there are none. They reach into the disk's procedures too, so they are set for a thread and not in the core's settings.
+//! Deliberate breaks of the safety rules of the store and its driver, each of which the simulation must catch. Without the feature
+//! `canary` there are none. They reach into the disk's procedures too, so they are set for a thread and not in a core's settings.
 
 /// A rule to break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +48,16 @@ pub enum Flaw {
     TrustUnsyncedDelta,
     /// Let the leader answer a query before it has every entry that was agreed when the query came.
     ReadBehindFollowers,
+    /// Read the replica's files before they have the changes of other processes.
+    ReadBelowFloor,
+    /// Read the replica's files before they have this process's own changes.
+    ReadBeforeOwnChange,
+    /// Go on with a permit that the store has revoked.
+    IgnoreRevocation,
+    /// Read files that another run of the store has changed, or an older copy of them.
+    IgnoreStamp,
+    /// Read the replica's files without their checksums.
+    SkipChecksums,
 }
 
 thread_local! {
@@ -56,7 +66,9 @@ thread_local! {
 }
 
 impl Flaw {
-    pub(crate) fn is_on(self) -> bool {
+    /// Whether this thread breaks the rule.
+    #[must_use]
+    pub fn is_on(self) -> bool {
         cfg!(feature = "canary") && FLAW.get() == Some(self)
     }
 }

@@ -1,4 +1,4 @@
-//! The layout of a checksum file.
+//! The layout of a replica's checksum files. The store writes them, and direct reads verify data with them.
 //!
 //! The file begins with its stamp. A *region* of the data has its checksums in a *page* of eight sectors with 127 each. While few of
 //! its blocks have data, it has only a *list* of those, in one sector. Every sector has its own checksum, which is bound to the file
@@ -6,23 +6,24 @@
 
 use std::ops::Range;
 
-use csnap_storage::BLOCK_BYTES;
-use csnap_storage::replicated::protocol::FileId;
 use serde::{Deserialize, Serialize};
 
-use crate::canary::Flaw;
-use crate::{BLOCK, ReplicaId};
+use super::canary::Flaw;
+use super::protocol::{FileId, ReplicaId};
+use crate::BLOCK_BYTES;
 
-pub(super) const SECTOR_BYTES: usize = 512;
-pub(super) const SUMS_PER_SECTOR: usize = 127;
-pub(super) const SECTORS_PER_REGION: u64 = 8;
+const BLOCK: u64 = BLOCK_BYTES as u64;
+
+pub const SECTOR_BYTES: usize = 512;
+pub const SUMS_PER_SECTOR: usize = 127;
+pub const SECTORS_PER_REGION: u64 = 8;
 
 /// The data that one sector of checksums covers, and one page.
-pub(super) const SECTOR_SPAN: u64 = SUMS_PER_SECTOR as u64 * BLOCK;
-pub(super) const REGION_SPAN: u64 = SECTORS_PER_REGION * SECTOR_SPAN;
+pub const SECTOR_SPAN: u64 = SUMS_PER_SECTOR as u64 * BLOCK;
+pub const REGION_SPAN: u64 = SECTORS_PER_REGION * SECTOR_SPAN;
 
 /// The checksum of a block whose content is not known. No content matches it.
-pub(super) const UNKNOWN: u32 = u32::MAX;
+pub const UNKNOWN: u32 = u32::MAX;
 
 /// The checksum of a block: 0 for zeros, and never `u32::MAX`.
 #[must_use]
@@ -31,17 +32,17 @@ pub fn sum_of(block: &[u8]) -> u32 {
 }
 
 /// The numbers of the spans that these bytes touch.
-pub(super) fn spans(bytes: &Range<u64>, span: u64) -> Range<u64> {
+pub fn spans(bytes: &Range<u64>, span: u64) -> Range<u64> {
     if bytes.is_empty() { 0..0 } else { bytes.start / span..bytes.end.div_ceil(span) }
 }
 
 /// The data of a region.
-pub(super) fn bytes_of(region: u64) -> Range<u64> {
+pub fn bytes_of(region: u64) -> Range<u64> {
     region * REGION_SPAN..(region + 1) * REGION_SPAN
 }
 
 /// The most checksums in a list: six bytes each, beside their count and the sector's own checksum.
-pub(super) const LISTED_MAX: usize = (SECTOR_BYTES - 8) / 6;
+pub const LISTED_MAX: usize = (SECTOR_BYTES - 8) / 6;
 
 /// So many regions have their lists in one block, which precedes their pages. Its first sector is left for the stamp.
 const GROUP_REGIONS: u64 = 7;
@@ -50,11 +51,38 @@ const GROUP_REGIONS: u64 = 7;
 const MOVED: u32 = u32::MAX;
 
 /// The checksums of the blocks that are not zeros, by offset and in order.
-pub(super) type Sums = Vec<(u64, u32)>;
+pub type Sums = Vec<(u64, u32)>;
+
+/// A *zone* is so many neighbouring regions, and covers so much data.
+pub const ZONE_REGIONS: u64 = 64;
+pub const ZONE_SPAN: u64 = ZONE_REGIONS * REGION_SPAN;
+
+/// Where a written region has its checksums.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Form {
+    /// In its list, unless the list says that they have moved.
+    List,
+    Page,
+}
+
+/// The forms of a zone's regions, with a bit for each.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Forms {
+    pub written: u64,
+    pub paged: u64,
+}
+
+impl Forms {
+    /// `None` for a region that is not written.
+    pub fn of(self, region: u64) -> Option<Form> {
+        let bit = 1 << (region % ZONE_REGIONS);
+        (self.written & bit != 0).then_some(if self.paged & bit == 0 { Form::List } else { Form::Page })
+    }
+}
 
 /// How a checksum file is arranged. That never changes while the file exists.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Layout {
+pub enum Layout {
     /// Of a file that was created before format 3.
     Pages,
     #[default]
@@ -62,23 +90,19 @@ pub(super) enum Layout {
 }
 
 impl Layout {
-    pub(super) fn page_at(self, region: u64) -> u64 {
+    pub fn page_at(self, region: u64) -> u64 {
         match self {
             Self::Pages => (1 + region) * BLOCK,
             Self::ListsAndPages => lists_at(region) + (1 + region % GROUP_REGIONS) * BLOCK,
         }
     }
 
-    pub(super) fn sector_at(self, sector: u64) -> u64 {
+    pub fn sector_at(self, sector: u64) -> u64 {
         self.page_at(sector / SECTORS_PER_REGION) + sector % SECTORS_PER_REGION * SECTOR_BYTES as u64
     }
 
     /// The parts of the file that become free when these regions are dropped. `are_unused` says whether none of some regions is written.
-    pub(super) fn freed_by(
-        self,
-        regions: Range<u64>,
-        are_unused: impl Fn(Range<u64>) -> bool,
-    ) -> [Range<u64>; 2] {
+    pub fn freed_by(self, regions: Range<u64>, are_unused: impl Fn(Range<u64>) -> bool) -> [Range<u64>; 2] {
         let (first, last) = (regions.start, regions.end - 1);
         let pages = self.page_at(first)..self.page_at(last) + BLOCK;
         if self == Self::Pages {
@@ -102,8 +126,13 @@ fn lists_at(region: u64) -> u64 {
     region / GROUP_REGIONS * (GROUP_REGIONS + 1) * BLOCK
 }
 
-pub(super) fn list_at(region: u64) -> u64 {
+pub fn list_at(region: u64) -> u64 {
     lists_at(region) + (1 + region % GROUP_REGIONS) * SECTOR_BYTES as u64
+}
+
+/// Which checksum of its sector belongs to the block at this offset.
+pub fn index_in_sector(offset: u64) -> usize {
+    usize::try_from(offset % SECTOR_SPAN / BLOCK).expect("a sector is short")
 }
 
 /// Never 0, so that zeros are not valid anywhere.
@@ -113,7 +142,7 @@ fn seal(file: FileId, place: u64, content: &[u8]) -> [u8; 4] {
 }
 
 /// The sectors from `first` on, with these checksums.
-pub(super) fn encode(file: FileId, first: u64, sums: &[u32]) -> Vec<u8> {
+pub fn encode(file: FileId, first: u64, sums: &[u32]) -> Vec<u8> {
     assert!(sums.len().is_multiple_of(SUMS_PER_SECTOR), "sectors are written whole");
     let mut bytes = Vec::with_capacity(sums.len() / SUMS_PER_SECTOR * SECTOR_BYTES);
     for (sector, sums) in (first..).zip(sums.chunks(SUMS_PER_SECTOR)) {
@@ -132,13 +161,13 @@ fn unseal(file: FileId, place: u64, bytes: &[u8]) -> Option<&[u8]> {
 }
 
 /// The checksums of one sector of a page; `None` if it is damaged.
-pub(super) fn decode(file: FileId, sector: u64, bytes: &[u8]) -> Option<impl Iterator<Item = u32>> {
+pub fn decode(file: FileId, sector: u64, bytes: &[u8]) -> Option<impl Iterator<Item = u32>> {
     let content = unseal(file, Layout::Pages.sector_at(sector), bytes)?;
     Some(content.as_chunks().0.iter().map(|sum| u32::from_le_bytes(*sum)))
 }
 
 /// Replaces some checksums in one sector of a page. If it was damaged, the others become [`UNKNOWN`].
-pub(super) fn change(file: FileId, sector: u64, bytes: &mut [u8], new: &[(u64, u32)]) {
+pub fn change(file: FileId, sector: u64, bytes: &mut [u8], new: &[(u64, u32)]) {
     let place = Layout::Pages.sector_at(sector);
     let is_damaged = unseal(file, place, bytes).is_none();
     let (content, sealed) = bytes.split_last_chunk_mut().expect("it is a sector");
@@ -147,13 +176,13 @@ pub(super) fn change(file: FileId, sector: u64, bytes: &mut [u8], new: &[(u64, u
         sums.fill(UNKNOWN.to_le_bytes());
     }
     for (at, sum) in new {
-        sums[crate::len_of(sector * SECTOR_SPAN..*at) / BLOCK_BYTES] = sum.to_le_bytes();
+        sums[index_in_sector(*at)] = sum.to_le_bytes();
     }
     *sealed = seal(file, place, content);
 }
 
 /// A region's list. Without checksums, it says that they have moved to the page.
-pub(super) fn encode_list(file: FileId, region: u64, sums: Option<&[(u64, u32)]>) -> Vec<u8> {
+pub fn encode_list(file: FileId, region: u64, sums: Option<&[(u64, u32)]>) -> Vec<u8> {
     assert!(sums.unwrap_or_default().len() <= LISTED_MAX, "a list fits its sector");
     let mut bytes = Vec::with_capacity(SECTOR_BYTES);
     bytes.extend(sums.map_or(MOVED, |sums| sums.len().try_into().expect("it fits")).to_le_bytes());
@@ -167,7 +196,7 @@ pub(super) fn encode_list(file: FileId, region: u64, sums: Option<&[(u64, u32)]>
 }
 
 /// What [`encode_list`] was given; `None` if the list is damaged.
-pub(super) fn decode_list(file: FileId, region: u64, bytes: &[u8]) -> Option<Option<Sums>> {
+pub fn decode_list(file: FileId, region: u64, bytes: &[u8]) -> Option<Option<Sums>> {
     let (count, rows) = unseal(file, !region, bytes)?.split_first_chunk()?;
     let (count, data) = (u32::from_le_bytes(*count), bytes_of(region));
     if count == MOVED {
@@ -181,14 +210,16 @@ pub(super) fn decode_list(file: FileId, region: u64, bytes: &[u8]) -> Option<Opt
     is_valid.then_some(Some(sums))
 }
 
-pub(super) const STAMP_BYTES: usize = 12;
+pub const STAMP_BYTES: usize = 12;
+/// Each run of a store has so many stamps, above those of all earlier runs.
+pub const STAMPS_PER_RUN: u64 = 1 << 40;
 
 /// Stamps of different replicas cannot be compared, so each is bound to its own.
-pub(super) fn encode_stamp(id: ReplicaId, file: FileId, stamp: u64) -> Vec<u8> {
+pub fn encode_stamp(id: ReplicaId, file: FileId, stamp: u64) -> Vec<u8> {
     [&stamp.to_le_bytes()[..], &seal(file, id, &stamp.to_le_bytes())].concat()
 }
 
-pub(super) fn decode_stamp(id: ReplicaId, file: FileId, bytes: &[u8]) -> Option<u64> {
+pub fn decode_stamp(id: ReplicaId, file: FileId, bytes: &[u8]) -> Option<u64> {
     let (stamp, found) = bytes.split_first_chunk()?;
     (*found == seal(file, id, stamp)).then_some(u64::from_le_bytes(*stamp))
 }
