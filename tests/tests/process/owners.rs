@@ -442,8 +442,10 @@ fn a_fence_bars_remote_clients_without_an_id_even_after_a_reboot() {
             reader.until_prompt().ends_with('>')
         })
     });
-    ["b", "c"].into_iter().for_each(overwrite);
-    for (volume, export, _) in clients {
+    overwrite("b");
+    // The guest lost no write, so it has kept its volume.
+    assert!(Guest::try_start(&cluster, 2, "c+force").is_err());
+    for (volume, export, _) in &clients[..2] {
         wait_until("it is barred", || {
             Guest::try_over_tcp(&address, export).err().unwrap().contains("cannot go on")
         });
