@@ -1,17 +1,18 @@
-"""The block stores that benches/engines compares, each with a disk that fio can reach."""
+"""The block stores that benches/engines compares, each with a disk that fio can reach, and some with a vhost-user export."""
 
 import json
 import os
 import shutil
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
 
 from harness import Harness
 from launcher import Cluster
 from systems import wait_for
+from virtqueue import storage_daemon
 
 COPIES = 3
 
@@ -47,6 +48,17 @@ class Engine:
     def serving(self, disk: str) -> Iterator[None]:
         yield
 
+    def vhost_user(self, disk: str) -> AbstractContextManager[Path]:
+        """Yields the export's socket."""
+        raise NotImplementedError
+
+    def nbd(self, disk: str) -> AbstractContextManager[str]:
+        """Yields the export's URI."""
+        raise NotImplementedError
+
+    def forget(self, snapshot: str) -> None:
+        """Deletes a snapshot, if the store can do that under a writer without waiting."""
+
 
 class Volumes(Engine):
     """The volumes of one layout in a cluster of csnap."""
@@ -65,7 +77,21 @@ class Volumes(Engine):
         return f"{self.disk}-{snapshot}"
 
     def jobs(self, disk: str, rw: str, depth: int) -> list[str]:
-        return ["--name=csnap", "--ioengine=nbd", f"--uri=nbd+unix:///{disk}?socket={self.cluster.dir}/n1/nbd.sock"]
+        return ["--name=csnap", "--ioengine=nbd", f"--uri={self.uri(disk)}"]
+
+    def uri(self, disk: str) -> str:
+        return f"nbd+unix:///{disk}?socket={self.cluster.dir}/n1/nbd.sock"
+
+    @contextmanager
+    def vhost_user(self, disk: str) -> Iterator[Path]:
+        yield Path(json.loads(self.cluster.run("--json", "qemu", disk, "--vhost-user").stdout)["socket"])
+
+    @contextmanager
+    def nbd(self, disk: str) -> Iterator[str]:
+        yield self.uri(disk)
+
+    def forget(self, snapshot: str) -> None:
+        self.cluster.must("snapshot", "delete", f"{self.disk}@{snapshot}")
 
 
 class Rbd(Engine):
@@ -124,6 +150,13 @@ class Vitastor(Engine):
     def is_installed(cls) -> bool:
         return all(shutil.which(program) for program in cls.PROGRAMS)
 
+    @classmethod
+    def has_qemu_driver(cls) -> bool:
+        if not (cls.is_installed() and shutil.which("qemu-storage-daemon")):
+            return False
+        probe = ["qemu-storage-daemon", "--blockdev", "node-name=disk,driver=vitastor,no-such-option=1"]
+        return "no-such-option" in subprocess.run(probe, check=False, capture_output=True, text=True).stderr
+
     def __init__(self, harness: Harness, snapshots: int) -> None:
         self.harness, self.snapshots, self.config = harness, snapshots, harness.root / "vitastor.conf"
 
@@ -175,6 +208,32 @@ class Vitastor(Engine):
 
     def jobs(self, disk: str, rw: str, depth: int) -> list[str]:
         return ["--name=vitastor", "--ioengine=libfio_vitastor.so", f"--conf={self.config}", f"--image={disk}"]
+
+    def blockdev(self, disk: str) -> str:
+        return f"driver=vitastor,config-path={self.config},image={disk}"
+
+    @contextmanager
+    def exporting(self, command: list[str], socket: Path) -> Iterator[None]:
+        with subprocess.Popen(command, stderr=subprocess.DEVNULL) as daemon:
+            try:
+                wait_for(socket, daemon, "qemu-storage-daemon")
+                yield
+            finally:
+                daemon.terminate()
+
+    @contextmanager
+    def vhost_user(self, disk: str) -> Iterator[Path]:
+        socket = self.harness.root / "vitastor.sock"
+        with self.exporting(storage_daemon(self.blockdev(disk), socket), socket):
+            yield socket
+
+    @contextmanager
+    def nbd(self, disk: str) -> Iterator[str]:
+        socket = self.harness.root / f"vitastor-{disk}.sock"
+        command = ["qemu-storage-daemon", "--blockdev", f"node-name=disk,{self.blockdev(disk)}"]
+        command += ["--nbd-server", f"addr.type=unix,addr.path={socket}", "--export", "nbd,id=e,node-name=disk,writable=on"]
+        with self.exporting(command, socket):
+            yield f"nbd+unix:///disk?socket={socket}"
 
 
 class PlainFiles(Engine):

@@ -1,4 +1,4 @@
-//! Random requests of 4 KiB, as a guest's driver makes them. Prints their count, their rate and their latency as JSON.
+//! Requests as a guest's driver makes them. Prints their count, their rate and their latency as JSON.
 
 use std::hash::{BuildHasher, RandomState};
 use std::mem::MaybeUninit;
@@ -14,8 +14,10 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
 pub(crate) struct Load {
     pub(crate) writes: bool,
-    /// A flush follows each write, and the two count as one request.
-    pub(crate) flushes: bool,
+    /// A flush follows every so many writes, and counts as a part of the last one.
+    pub(crate) flush_every: Option<usize>,
+    /// Requests of 1 MiB in order, instead of 4 KiB at random.
+    pub(crate) is_sequential: bool,
     pub(crate) depth: usize,
     pub(crate) duration: Duration,
     /// It ends early rather than repeat a block.
@@ -25,31 +27,35 @@ pub(crate) struct Load {
 impl Load {
     pub(crate) fn run(&self, socket: &str) -> Result<()> {
         let (mut disk, mut queue) = connect(socket)?;
-        let memory = disk.alloc_mem_region(self.depth * BLOCK)?;
+        let len = if self.is_sequential { 1 << 20 } else { BLOCK };
+        let memory = disk.alloc_mem_region(self.depth * len)?;
         disk.map_mem_region(&memory)?;
-        let buffer = |slot: usize| (memory.addr + slot * BLOCK) as *mut u8;
+        let buffer = |slot: usize| (memory.addr + slot * len) as *mut u8;
         // SAFETY: the region is mapped, and no request uses it yet.
         unsafe { buffer(0).write_bytes(0x5a, memory.len) };
         check_round_trip(&mut queue, buffer(0))?;
 
         let (mut offsets, random) =
-            (Vec::from_iter((0..disk.get_u64("capacity")?).step_by(BLOCK)), RandomState::new());
-        offsets.sort_by_cached_key(|offset| random.hash_one(offset));
-        let mut offsets = offsets.iter().cycle().take(if self.is_once { offsets.len() } else { usize::MAX });
+            (Vec::from_iter((0..disk.get_u64("capacity")?).step_by(len)), RandomState::new());
+        if !self.is_sequential {
+            offsets.sort_by_cached_key(|offset| random.hash_one(offset));
+        }
+        let mut offsets =
+            offsets.iter().cycle().take(if self.is_once { offsets.len() } else { usize::MAX }).zip(1_usize..);
         let start = Instant::now();
         let (mut free, mut slots) = (Vec::from_iter(0..self.depth), vec![(start, false); self.depth]);
         let (mut now, mut latencies) = (start, Vec::new());
         loop {
             while now - start < self.duration
                 && let Some(&slot) = free.last()
-                && let Some(&offset) = offsets.next()
+                && let Some((&offset, number)) = offsets.next()
             {
                 free.pop();
-                slots[slot] = (now, self.flushes);
+                slots[slot] = (now, self.flush_every.is_some_and(|every| number.is_multiple_of(every)));
                 if self.writes {
-                    queue.write(offset, buffer(slot), BLOCK, slot, ReqFlags::empty());
+                    queue.write(offset, buffer(slot), len, slot, ReqFlags::empty());
                 } else {
-                    queue.read(offset, buffer(slot), BLOCK, slot, ReqFlags::empty());
+                    queue.read(offset, buffer(slot), len, slot, ReqFlags::empty());
                 }
             }
             if free.len() == self.depth {
@@ -66,6 +72,11 @@ impl Load {
                     free.push(slot);
                 }
             }
+        }
+        if self.is_sequential {
+            queue.flush(0, ReqFlags::empty());
+            wait(&mut queue)?;
+            now = Instant::now();
         }
         latencies.sort_unstable();
         let (requests, seconds) = (latencies.len(), (now - start).as_secs_f64());
