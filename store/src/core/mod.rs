@@ -20,11 +20,11 @@ mod applying;
 mod consensus;
 mod repair;
 mod serving;
+mod ticker;
 mod turn;
 
 use core::net::SocketAddr;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use csnap_proto::Name;
 use csnap_storage::Fate;
@@ -35,6 +35,7 @@ pub use self::consensus::RaftMessage;
 use self::consensus::{Consensus, Decisions, describe_group_change, is_listening_first};
 use self::repair::{Repair, copy_again, copy_journal_again, drop_overtaken_resync};
 use self::serving::{Read, Reader, Serving, list_files};
+pub use self::ticker::{TICK, Ticker};
 use self::turn::{Life, Turn};
 use crate::ReplicaId;
 use crate::canary::Flaw;
@@ -42,9 +43,8 @@ use crate::disk::{DiskError, Done, Job, Recovered, Sizes};
 use crate::message::{Body, Condition, Entry, Envelope, Evidence, Order, Report, Response, View};
 use crate::state::{Command, State};
 
-/// The time between two [`Input::Tick`]s. A store that was suspended gets one tick for the whole pause, so it blames no peer for the
-/// silence.
-pub const TICK: Duration = Duration::from_millis(25);
+/// A store that has neither written nor scrubbed for this long is idle.
+const IDLE_AFTER_TICKS: u64 = 80;
 
 /// The interval between two reports, and between two measurements of the disk.
 const REPORT_TICKS: u64 = 10;
@@ -142,6 +142,8 @@ pub struct Store {
     serving: Serving,
     /// At shutdown, the journal had changes that a leader may have answered without this replica's knowledge.
     has_undecided_changes: bool,
+    /// The tick at which it last wrote or scrubbed.
+    worked_at: u64,
 }
 
 /// The parts below `repair` and `serving`, whose methods often need all three.
@@ -176,7 +178,7 @@ impl Store {
             }
         }
         let lower = Lower { turn, consensus, applying };
-        Self { lower, repair, serving: Serving::default(), has_undecided_changes: false }
+        Self { lower, repair, serving: Serving::default(), has_undecided_changes: false, worked_at: 0 }
     }
 
     /// Takes in one event. Any number can be taken in before they are [settled](Self::settle) together, in one write and one message.
@@ -213,7 +215,23 @@ impl Store {
         self.lower.applying.check_invariants(&self.lower.turn);
         self.repair.check_invariants(&self.lower.turn, &self.lower.applying);
         self.serving.check_invariants(&self.lower.consensus, &self.lower.applying);
-        self.lower.turn.take_outputs()
+        let outputs = self.lower.turn.take_outputs();
+        let changes_disk =
+            |output| matches!(output, &Output::Start(Job::Append { .. } | Job::Apply { .. } | Job::Patch(_)));
+        if outputs.iter().any(changes_disk) || self.repair.is_scrubbing() {
+            self.worked_at = self.lower.turn.ticks();
+        }
+        outputs
+    }
+
+    /// How many ticks may pass before the store takes the first of them. Ask after each [`Self::settle`].
+    #[must_use]
+    pub fn ticks_to_sleep(&self) -> u32 {
+        let turn = &self.lower.turn;
+        let is_idle = turn.ticks() > self.worked_at + IDLE_AFTER_TICKS
+            && turn.life() == Life::Running
+            && !turn.is_resyncing();
+        if is_idle { self.lower.consensus.ticks_to_sleep() } else { 1 }
     }
 
     /// The state as of the last agreed entry.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
+use csnap_proto::Time;
 use csnap_storage::Storage;
 use csnap_storage::posix::{PosixFile, PosixOptions, PosixStorage};
 use csnap_storage::replicated::SharedBoard;
@@ -25,14 +26,14 @@ use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{LocalSet, spawn_local};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::{Instant, sleep_until};
 use tracing::{error, info};
 
 pub use self::config::{Quorum, StoreConfig};
 use self::incoming::{Connection, Event};
 use self::peers::Peers;
 pub use self::recover::Recovery;
-use crate::core::{ConnId, Input, Output, Settings, Store, TICK};
+use crate::core::{ConnId, Input, Output, Settings, Store, TICK, Ticker};
 use crate::disk::{Disk, DiskError, Done};
 use crate::message::{Condition, Order, Response};
 
@@ -193,8 +194,8 @@ struct Daemon {
 
 impl Daemon {
     async fn serve(mut self, mut queue: mpsc::Receiver<Event>, shutdown: impl Future<Output = ()>) {
-        let mut ticks = tokio::time::interval(TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (start, mut ticker) = (Instant::now(), Ticker::new(Time(0)));
+        let mut timer = std::pin::pin!(sleep_until(start));
         let (mut shutdown, mut events) = (std::pin::pin!(shutdown.fuse()), Vec::new());
         let mut reopening: Option<LocalBoxFuture<'static, Opened>> = None;
         loop {
@@ -210,11 +211,7 @@ impl Daemon {
             }
             tokio::select! {
                 () = &mut shutdown => self.store.take_in(Input::Stop),
-                _ = ticks.tick() => {
-                    self.announce_members();
-                    self.store.set_time(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
-                    self.store.take_in(Input::Tick);
-                }
+                () = &mut timer => {}
                 Some(done) = self.jobs.next() => self.on_done(done),
                 Some((conn, reply, files)) = self.lending.next() => {
                     self.connections.entry(conn).and_modify(|connection| connection.lend(reply, files));
@@ -227,6 +224,7 @@ impl Daemon {
                     self.connections.clear();
                 }
             }
+            (0..ticker.take_due(Time(0).after(start.elapsed()))).for_each(|_| self.tick());
             // Everything that is ready goes into one batch.
             while let Some(Some(done)) = self.jobs.next().now_or_never() {
                 self.on_done(done);
@@ -236,9 +234,20 @@ impl Daemon {
             if !self.settle() {
                 return;
             }
+            ticker.sleep_for(self.store.ticks_to_sleep());
+            let deadline = start + ticker.deadline().since(Time(0));
+            if deadline != timer.deadline() {
+                timer.as_mut().reset(deadline);
+            }
             // The connections are tasks of this thread.
             tokio::task::coop::consume_budget().await;
         }
+    }
+
+    fn tick(&mut self) {
+        self.announce_members();
+        self.store.set_time(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
+        self.store.take_in(Input::Tick);
     }
 
     fn on_done(&mut self, done: Done) {

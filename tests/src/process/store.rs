@@ -9,7 +9,7 @@ use csnap_proto::Time;
 use csnap_storage::replicated::board::Board;
 use csnap_storage::replicated::protocol::{FILE_BYTES_MAX, FileId};
 use csnap_storage::sim::{SimNode, SimStorage};
-use csnap_store::core::{Input, Output, Settings, Store, TICK};
+use csnap_store::core::{Input, Output, Settings, Store, Ticker};
 use csnap_store::disk::{Disk, DiskError, Done, Job, Recovered};
 use csnap_store::message::{Condition, Order, Response};
 
@@ -42,7 +42,7 @@ pub struct StoreProc {
     seat: usize,
     tasks: Tasks<Ended>,
     running: Option<(Rc<Disk<SimStorage>>, Store)>,
-    next_tick: Time,
+    ticker: Ticker,
     /// The connections that have named their session.
     greeted: BTreeSet<NetConn>,
     /// What a scrub has yet to read, once it knows the files.
@@ -59,7 +59,7 @@ impl StoreProc {
             seat,
             tasks: Tasks::new(id, sim.ready.clone()),
             running: None,
-            next_tick: Time(0),
+            ticker: Ticker::new(sim.clock(host)),
             greeted: BTreeSet::new(),
             unscrubbed: None,
             is_scrubbing: false,
@@ -73,7 +73,7 @@ impl StoreProc {
     }
 
     pub(super) fn deadline(&self) -> Option<Time> {
-        self.running.as_ref().map(|_| self.next_tick)
+        self.running.as_ref().map(|_| self.ticker.deadline())
     }
 
     pub(super) fn on_event(&mut self, sim: &mut Sim, event: Event) {
@@ -84,10 +84,7 @@ impl StoreProc {
                 Some(Ended::Job(done)) => vec![Input::Done(done)],
                 None => return,
             },
-            Event::Tick => {
-                self.next_tick = sim.clock(self.host).after(TICK);
-                vec![Input::Tick]
-            }
+            Event::Tick => Vec::new(),
             Event::Received { conn, payload } if self.greeted.insert(conn) => {
                 vec![Input::Client { conn: conn.0, session: decode(&payload.bytes) }]
             }
@@ -113,8 +110,10 @@ impl StoreProc {
         if self.id.0.is_multiple_of(4) {
             store.set_time(sim.now());
         }
+        (0..self.ticker.take_due(sim.clock(self.host))).for_each(|_| store.take_in(Input::Tick));
         inputs.into_iter().for_each(|input| store.take_in(input));
         let outputs = store.settle();
+        self.ticker.sleep_for(store.ticks_to_sleep());
         sim.stores.boards[&self.seat].set_applied(store.applied());
         for output in outputs {
             self.carry_out(sim, output);

@@ -21,6 +21,9 @@ use crate::state::{Command, Leader, Members, State};
 
 const HEARTBEAT_TICKS: usize = 2;
 
+/// An idle leader sleeps through this many ticks, and so sends its heartbeats that far apart.
+const IDLE_LEADER_TICKS: u32 = 4;
+
 /// The range of the election timeout. A follower without a leader then calls an election, and a leader without a majority steps down.
 pub(super) const ELECTION_TICKS: [usize; 2] = [10, 20];
 
@@ -111,6 +114,20 @@ impl Consensus {
         }
         self.volatile.elections += u64::from(raft.election_elapsed == 0);
         self.draw_election_timeout(turn);
+    }
+
+    /// The leader's heartbeats wake an idle follower. Once one is late, the follower takes each tick on time, so that it calls its election
+    /// as early as a busy one, and not at the same moment as another follower.
+    pub(crate) fn ticks_to_sleep(&self) -> u32 {
+        let raft = &self.raft.raft;
+        match raft.state {
+            StateRole::Leader => IDLE_LEADER_TICKS,
+            StateRole::Follower if raft.leader_id != INVALID_ID => {
+                let silent = u32::try_from(raft.election_elapsed).unwrap_or(u32::MAX);
+                (IDLE_LEADER_TICKS + 2).saturating_sub(silent).max(1)
+            }
+            _ => 1,
+        }
     }
 
     /// Draws the election timeout from the seed. The library's own random draw would make a simulation unrepeatable.

@@ -76,6 +76,11 @@ impl Repair {
         None
     }
 
+    /// Whether the monthly scrub is reading.
+    pub(crate) fn is_scrubbing(&self) -> bool {
+        self.scrubber.reading_since.is_some()
+    }
+
     /// Takes the result of the scrub's read. `piece` is `None` if the replica cannot read now.
     pub(crate) fn on_scrubbed(&mut self, turn: &mut Turn, file: FileId, piece: Option<&Piece>) {
         let scrubber = &mut self.scrubber;
