@@ -230,7 +230,9 @@ class Vitastor(Engine):
     @contextmanager
     def nbd(self, disk: str) -> Iterator[str]:
         socket = self.harness.root / f"vitastor-{disk}.sock"
-        command = ["qemu-storage-daemon", "--blockdev", f"node-name=disk,{self.blockdev(disk)}"]
+        command = ["qemu-storage-daemon", "--blockdev", f"node-name=image,{self.blockdev(disk)}"]
+        # Without this layer the export would refuse unaligned requests.
+        command += ["--blockdev", "node-name=disk,driver=raw,file=image"]
         command += ["--nbd-server", f"addr.type=unix,addr.path={socket}", "--export", "nbd,id=e,node-name=disk,writable=on"]
         with self.exporting(command, socket):
             yield f"nbd+unix:///disk?socket={socket}"

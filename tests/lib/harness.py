@@ -30,6 +30,7 @@ class Harness:
     def __init__(self, root: Path) -> None:
         self.root = root
         self.running: dict[str, subprocess.Popen[bytes]] = {}
+        self.mounts: list[Path] = []
         self.guest_failures: list[str] = []
 
     def spawn(self, name: str, command: list[str], group: int | None = None) -> None:
@@ -104,4 +105,6 @@ def isolated(name: str, has_own_network: bool = True) -> Iterator[Harness]:
         os._exit(1)
     for daemon in reversed(list(harness.running)):
         harness.stop(daemon)
+    for mount in harness.mounts:
+        subprocess.run(["umount", "--lazy", mount], check=True)
     shutil.rmtree(harness.root)

@@ -3,6 +3,7 @@
 An action returns False if the rules forbid it at the moment.
 """
 
+import os
 import random
 import shutil
 import signal
@@ -50,6 +51,9 @@ class Nemesis:
         self.stores.wait_until_well()
         self.guests.check_all()
         self.harness.check_logs()
+        if self.damaged:
+            # A later power cut must not undo a part of what this test has written into a replica.
+            os.sync()
         self.damaged, self.joining, self.undecided = set(), set(), set()
         self.have_members_changed = self.has_restored = False
 
@@ -133,6 +137,13 @@ class Nemesis:
             self.stop(host, signal.SIGKILL)
         for host in hosts:
             self.revive(host)
+        return bool(hosts)
+
+    def cut_power(self) -> bool:
+        hosts = self.choose_some(self.stores.running())
+        if hosts:
+            log(f"cut the power of {' '.join(hosts)}")
+            self.stores.cut_power(hosts)
         return bool(hosts)
 
     def freeze_some(self) -> bool:

@@ -119,6 +119,7 @@ def replace_while_one_is_away(nemesis: Nemesis) -> bool:
 
 ACTIONS: dict[str, list[Callable[[Nemesis], bool]]] = {
     "kill": [lambda nemesis: nemesis.stop_some(signal.SIGKILL), Nemesis.crash_and_restart],
+    "power": [Nemesis.cut_power] * 2,
     "stop": [lambda nemesis: nemesis.stop_some(signal.SIGTERM), swap_majority],
     "freeze": [Nemesis.freeze_some],
     "partition": [Nemesis.partition] * 2,
