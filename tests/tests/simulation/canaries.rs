@@ -160,12 +160,12 @@ fn canary_end_a_session_without_adopting_its_notes() {
 
 #[test]
 fn canary_answer_a_copy_up_that_has_neither_a_note_nor_a_commit() {
-    is_caught(1, "answer without a note", &client(ClientCanary::AnswerWithoutNote), noting);
+    is_caught(3, "answer without a note", &client(ClientCanary::AnswerWithoutNote), noting);
 }
 
 #[test]
 fn canary_zero_a_chunk_that_depends_on_its_note() {
-    is_caught(1, "zero over notes", &client(ClientCanary::ZeroOverNotes), noting);
+    is_caught(14, "zero over notes", &client(ClientCanary::ZeroOverNotes), noting);
 }
 
 /// Only the stores forget a note that is dropped.
@@ -180,7 +180,7 @@ fn canary_drop_a_note_before_its_commit() {
 #[test]
 fn canary_touch_a_volume_with_an_older_osd_map() {
     let canaries = Canaries { files: Some(csnap_client::files::Canary::IgnoreFences), ..Canaries::default() };
-    is_caught(3, "ignore fences", &canaries, fencing);
+    is_caught(4, "ignore fences", &canaries, fencing);
 }
 
 #[test]

@@ -109,7 +109,7 @@ fn canary_answer_before_the_quorum() {
 
 #[test]
 fn canary_read_from_a_deposed_leader() {
-    is_caught(36, &[Isolate], flawed(Flaw::ReadWhenDeposed));
+    is_caught(4, &[Isolate], flawed(Flaw::ReadWhenDeposed));
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn is_caught_by_tenants(seed: u64, faults: &[StoreFault], flaw: Flaw) {
 
 #[test]
 fn canary_direct_read_below_the_floor() {
-    is_caught_by_tenants(1, &[Move], Flaw::ReadBelowFloor);
+    is_caught_by_tenants(25, &[Move], Flaw::ReadBelowFloor);
 }
 
 #[test]
@@ -139,12 +139,12 @@ fn canary_direct_read_with_a_revoked_permit() {
 
 #[test]
 fn canary_direct_read_during_the_replay_of_a_later_run() {
-    is_caught_by_tenants(1, &[Kill], Flaw::IgnoreStamp);
+    is_caught_by_tenants(19, &[Kill], Flaw::IgnoreStamp);
 }
 
 #[test]
 fn canary_direct_read_without_checksums() {
-    is_caught_by_tenants(1, &[Rot, Scrub], Flaw::SkipChecksums);
+    is_caught_by_tenants(27, &[Rot, Scrub], Flaw::SkipChecksums);
 }
 
 #[test]
@@ -154,13 +154,13 @@ fn canary_read_without_the_overlay() {
 
 #[test]
 fn canary_free_journal_space_before_the_main_store_is_synced() {
-    is_caught(3, &[PowerLoss], flawed(Flaw::FreeBeforeSync));
+    is_caught(12, &[PowerLoss], flawed(Flaw::FreeBeforeSync));
 }
 
 #[test]
 fn canary_vote_of_an_incomplete_replica() {
     // The others would otherwise take it for a restored replica.
-    is_caught(128, &[Isolate, LoseDisk], |plan| {
+    is_caught(70, &[Isolate, LoseDisk], |plan| {
         plan.canaries.keep_replica_id = true;
         flawed(Flaw::TrustRestored)(plan);
     });
@@ -173,27 +173,27 @@ fn canary_store_a_stale_commit_index() {
 
 #[test]
 fn canary_take_zeroed_checksums_for_holes() {
-    is_caught(18, &[Rot, Scrub], flawed(Flaw::TrustZeroedChecksums));
+    is_caught(131, &[Rot, Scrub], flawed(Flaw::TrustZeroedChecksums));
 }
 
 #[test]
 fn canary_ask_only_the_file_system_for_holes() {
-    is_caught(80, &[Rot, Scrub], flawed(Flaw::TrustHoles));
+    is_caught(5, &[Rot, Scrub], flawed(Flaw::TrustHoles));
 }
 
 #[test]
 fn canary_trust_a_restored_replica() {
-    is_caught(49, &[Restore, Isolate], flawed(Flaw::TrustRestored));
+    is_caught(17, &[Restore, Isolate], flawed(Flaw::TrustRestored));
 }
 
 #[test]
 fn canary_resync_waits_for_its_lost_source() {
-    is_caught(987, &[Isolate, Pause, LoseHost], flawed(Flaw::WaitForSource));
+    is_caught(36, &[Isolate, Pause, LoseHost], flawed(Flaw::WaitForSource));
 }
 
 #[test]
 fn canary_leave_a_pool_that_lacks_answered_writes() {
-    is_caught(477, &[Move], flawed(Flaw::ShowUndecided));
+    is_caught(11, &[Move], flawed(Flaw::ShowUndecided));
 }
 
 /// Data is lost only after further rare faults, so this looks for the first step. If the seed no longer shows it, searches for another.
