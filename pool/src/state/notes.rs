@@ -1,4 +1,4 @@
-//! Turns the [notes](csnap_proto::notes) of a volume's active layer into records.
+//! Turns the [notes] of a volume's active layer into records.
 
 use std::ops::Range;
 
