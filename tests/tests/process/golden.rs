@@ -71,7 +71,7 @@ fn every_golden_pool_lockd_directory_and_stream_opens_whole() {
 
 #[test]
 fn a_golden_replica_recovers_from_its_checkpoint_and_journal() {
-    for archive in ["replica-1", "replica-2", "replica-3"] {
+    for archive in ["replica-1", "replica-2", "replica-3", "replica-4"] {
         let (mut cluster, dir) = opened(archive);
         // The second start finds the present format.
         for _ in 0..2 {
