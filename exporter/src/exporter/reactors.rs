@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use csnap_client::{Reactor, RequestError};
-use csnap_storage::posix::Backend;
+use csnap_storage::posix::{Backend, Engine};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{Mutex, OnceCell, oneshot};
 
@@ -33,7 +33,10 @@ impl Reactors {
     /// A reactor for one more volume or snapshot. The caller counts as its user for as long as it holds the result.
     pub(super) async fn assign(&self, is_writable: bool) -> Result<Arc<Reactor>, RequestError> {
         let backend = self.backend;
-        let with_ring = move || Reactor::current(backend);
+        let with_ring = move || {
+            let engine = Engine::sole(backend).map_err(|error| RequestError::Media(error.to_string()))?;
+            Ok(Reactor { runtime: Handle::current(), engine })
+        };
         if self.is_shared {
             return self
                 .least_used(std::thread::available_parallelism().map_or(1, usize::from), with_ring)

@@ -10,7 +10,7 @@ use super::Backend;
 use super::operation::{Finished, Operation};
 use super::perform::perform;
 use super::threads::Lane;
-use super::uring::{Pinned, Ring};
+use super::uring::{Pinned, Ring, WORKERS_MAX, WORKERS_MIN};
 use crate::errno::storage_error;
 
 const FINAL_READ_THREADS: usize = 16;
@@ -29,7 +29,19 @@ impl Engine {
     /// # Errors
     /// If io_uring was asked for and is not available.
     pub fn new(backend: Backend) -> crate::Result<Self> {
-        let ring = match (backend != Backend::Threads).then(Ring::new).transpose() {
+        Self::with_workers(backend, WORKERS_MAX)
+    }
+
+    /// The only engine of a runtime with one thread. It needs far fewer of the kernel's threads.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn sole(backend: Backend) -> crate::Result<Self> {
+        Self::with_workers(backend, WORKERS_MIN)
+    }
+
+    fn with_workers(backend: Backend, workers: u32) -> crate::Result<Self> {
+        let ring = match (backend != Backend::Threads).then(|| Ring::new(workers)).transpose() {
             Ok(ring) => ring.map(Arc::new),
             Err(errno) if backend == Backend::Auto => {
                 tracing::info!(%errno, "io_uring is not available; file operations use threads");
@@ -38,6 +50,13 @@ impl Engine {
             Err(errno) => return Err(storage_error("io_uring", "setup", errno)),
         };
         Ok(Self { ring, backend })
+    }
+
+    /// The same kind of engine, but its ring has a thread of its own, because submitting to a hung disk can sleep. The thread ends
+    /// with the engine. Without that thread, the engine uses the pool of threads.
+    pub(crate) async fn apart(&self) -> Self {
+        let ring = if self.ring.is_some() { Ring::on_own_thread().await } else { None };
+        Self { ring: ring.map(Arc::new), backend: self.backend }
     }
 
     /// Whether the ring is to be used on a file system that `has_server`, or has none. See [`Backend::Auto`].
@@ -119,10 +138,34 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::CStr;
+
+    use rustix::fs::{Mode, OFlags};
+
     use super::super::loop_device::{LoopDevice, Medium};
     use super::super::{PosixOptions, PosixStorage};
     use super::*;
     use crate::{Access, BLOCK_BYTES, Storage};
+
+    /// With `O_CREAT`, the kernel opens a FIFO on a worker, which sleeps until the FIFO has a writer.
+    #[tokio::test]
+    async fn operations_that_hang_on_all_workers_leave_further_workers_to_others() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let root = Arc::new(OwnedFd::from(std::fs::File::open(dir.path()).expect("it exists")));
+        rustix::fs::mkfifoat(&root, "fifo", Mode::RWXU).expect("a FIFO");
+        let queue = Queue::new(&Engine::sole(Backend::Uring).expect("a ring"), 256, 1);
+        let open = |path: &CStr| {
+            let (root, flags) = (Arc::clone(&root), OFlags::RDONLY | OFlags::CREATE);
+            queue.submit(Operation::Open { root, path: path.to_owned(), flags }, true)
+        };
+        let hung = futures_util::future::join_all((0..4 * WORKERS_MIN).map(|_| open(c"fifo")));
+        let healthy = async {
+            let opened = tokio::time::timeout(std::time::Duration::from_secs(20), open(c"file")).await;
+            (opened, std::fs::File::options().read(true).write(true).open(dir.path().join("fifo")))
+        };
+        let (hung, (healthy, _writer)) = tokio::join!(biased; hung, healthy);
+        assert!(matches!(healthy, Ok(Ok(_))) && hung.iter().all(Result::is_ok));
+    }
 
     #[tokio::test]
     async fn a_write_with_its_sync_gets_past_the_cache() {

@@ -2,6 +2,8 @@
 //!
 //! Calls come through [`Lane`]s, one or two for each storage. Invariant: a lane can always run one call, and starts another only
 //! while it has fewer than half of the threads that are free. So a volume that hangs takes neither another's last thread, nor its share.
+//!
+//! Threads start one after another, each by its predecessor. A burst of short calls is thus done before it has a thread for each.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,13 +23,26 @@ type Call = Box<dyn FnOnce() + Send>;
 
 /// Calls that have a thread, or are about to get one.
 static RUNNING: AtomicUsize = AtomicUsize::new(0);
-static POOL: Mutex<Pool> = Mutex::new(Pool { ready: VecDeque::new(), threads: 0, idle: 0 });
+static POOL: Mutex<Pool> =
+    Mutex::new(Pool { ready: VecDeque::new(), threads: 0, idle: 0, is_growing: false });
 static ARRIVED: Condvar = Condvar::new();
 
 struct Pool {
     ready: VecDeque<(Lane, Call)>,
     threads: usize,
     idle: usize,
+    /// A new thread has yet to take its first call.
+    is_growing: bool,
+}
+
+impl Pool {
+    /// Starts a thread if a call would otherwise wait. After a failure, the other threads take the calls.
+    fn grow(&mut self) {
+        if self.idle < self.ready.len() && !self.is_growing {
+            self.is_growing = std::thread::Builder::new().name("csnap-storage".into()).spawn(work).is_ok();
+            self.threads += usize::from(self.is_growing);
+        }
+    }
 }
 
 /// A queue of calls, started in order.
@@ -69,18 +84,15 @@ impl Lane {
     fn start_waiting(&self) {
         while let Some(call) = self.admit() {
             let mut pool = lock(&POOL);
-            if pool.idle <= pool.ready.len() {
-                match std::thread::Builder::new().name("csnap-storage".into()).spawn(work) {
-                    Ok(_) => pool.threads += 1,
-                    Err(_) if pool.threads > 0 => {}
-                    Err(_) => {
-                        drop(pool);
-                        self.finish();
-                        continue;
-                    }
-                }
-            }
             pool.ready.push_back((self.clone(), call));
+            pool.grow();
+            if pool.threads == 0 {
+                let refused = pool.ready.pop_back();
+                drop(pool);
+                drop(refused);
+                self.finish();
+                continue;
+            }
             drop(pool);
             ARRIVED.notify_one();
         }
@@ -106,7 +118,8 @@ impl Lane {
 }
 
 fn work() {
-    while let Some((lane, first)) = next_ready() {
+    let mut is_new = true;
+    while let Some((lane, first)) = next_ready(std::mem::take(&mut is_new)) {
         let mut next = Some(first);
         while let Some(call) = next {
             call();
@@ -118,8 +131,9 @@ fn work() {
 }
 
 /// `None` when the calling thread is to exit.
-fn next_ready() -> Option<(Lane, Call)> {
+fn next_ready(is_new: bool) -> Option<(Lane, Call)> {
     let mut pool = lock(&POOL);
+    pool.is_growing &= !is_new;
     pool.idle += 1;
     (pool, _) = ARRIVED
         .wait_timeout_while(pool, IDLE_TIME_MAX, |pool| pool.ready.is_empty())
@@ -127,6 +141,7 @@ fn next_ready() -> Option<(Lane, Call)> {
     pool.idle -= 1;
     let next = pool.ready.pop_front();
     pool.threads -= usize::from(next.is_none());
+    pool.grow();
     next
 }
 

@@ -8,13 +8,14 @@
 //! price is that a runtime waits for I/O in flight when it ends.
 
 mod entry;
+mod workers;
 
 use std::future::poll_fn;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::task::{Context, Poll};
 
-use io_uring::{IoUring, Probe};
+use io_uring::{IoUring, Probe, opcode, squeue};
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 use tokio::io::Interest;
@@ -22,14 +23,15 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use self::entry::{OPCODES, StatxBox, Step};
+use self::workers::Workers;
+pub(super) use self::workers::{WORKERS_MAX, WORKERS_MIN};
 use super::operation::{Finished, Operation};
 
 /// The largest batch of submissions. More operations may be in flight: the kernel keeps completions that overflow their queue.
 const ENTRIES: u32 = 512;
 
-/// The kernel's workers, which do what cannot start without blocking. A hung volume holds at most
-/// [`VOLUME_OPERATIONS_MAX`](super::VOLUME_OPERATIONS_MAX) of them, so seven volumes of one ring can hang before another notices.
-const KERNEL_WORKERS_MAX: u32 = 512;
+/// The user data of an entry that only makes the kernel start a worker.
+const NUDGE: u64 = u64::MAX;
 
 /// Files that can be [`Pinned`] at once: one for each connection of an exporter.
 const PINS_MAX: u32 = 4096;
@@ -49,6 +51,7 @@ struct Kernel {
     unsubmitted: Vec<usize>,
     /// Unused slots of the ring's file table.
     free_pins: Vec<u32>,
+    workers: Workers,
 }
 
 /// An operation that the kernel may be looking at.
@@ -56,6 +59,8 @@ struct InFlight {
     operation: Operation,
     statx: Option<StatxBox>,
     answer: oneshot::Sender<Finished>,
+    /// See [`Workers::on_begun`].
+    period: u64,
     /// Bounds the operations of its storage.
     _slot: OwnedSemaphorePermit,
 }
@@ -72,12 +77,32 @@ fn lock(kernel: &Mutex<Kernel>) -> MutexGuard<'_, Kernel> {
 }
 
 impl Ring {
-    /// A ring whose task runs on the current runtime.
+    /// A ring whose task runs on the current runtime, and which has so many [workers] while nothing is overdue.
     ///
     /// # Errors
     /// If the kernel has no io_uring, refuses it, or lacks an operation; or if there is no runtime.
-    pub(super) fn new() -> Result<Self, Errno> {
+    pub(super) fn new(workers: u32) -> Result<Self, Errno> {
         let runtime = tokio::runtime::Handle::try_current().map_err(|_| Errno::NOSYS)?;
+        let (ring, task) = Self::with_task(workers)?;
+        runtime.spawn(task);
+        Ok(ring)
+    }
+
+    /// A ring whose task has a thread to itself.
+    pub(super) async fn on_own_thread() -> Option<Self> {
+        let (tell, told) = oneshot::channel();
+        let drive = async move {
+            let (ring, task) = Self::with_task(WORKERS_MIN).ok()?;
+            tell.send(ring).ok()?;
+            task.await;
+            Some(())
+        };
+        let run = || tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?.block_on(drive);
+        std::thread::Builder::new().name("csnap-ring".into()).spawn(run).ok()?;
+        told.await.ok()
+    }
+
+    fn with_task(workers: u32) -> Result<(Self, impl Future<Output = ()> + use<>), Errno> {
         // The flag (Linux 5.19) spares a busy thread an interrupt for each completion.
         let ring = IoUring::builder().setup_coop_taskrun().build(ENTRIES).or_else(|_| IoUring::new(ENTRIES));
         let ring = ring.map_err(errno_of)?;
@@ -86,7 +111,7 @@ impl Ring {
         if !OPCODES.iter().all(|opcode| probe.is_supported(*opcode)) {
             return Err(Errno::NOSYS);
         }
-        ring.submitter().register_iowq_max_workers(&mut [KERNEL_WORKERS_MAX, 0]).map_err(errno_of)?;
+        ring.submitter().register_iowq_max_workers(&mut [workers, 0]).map_err(errno_of)?;
         let files_max = getrlimit(Resource::Nofile).current.and_then(|limit| u32::try_from(limit).ok());
         let free_pins: Vec<u32> = (0..files_max.unwrap_or(u32::MAX).min(PINS_MAX)).collect();
         ring.submitter().register_files(&vec![-1; free_pins.len()]).map_err(errno_of)?;
@@ -98,19 +123,27 @@ impl Ring {
         let completions = watched.map_err(|refused| errno_of(refused.into_parts().1))?;
 
         let (in_flight, free, unsubmitted) = Default::default();
-        let kernel = Arc::new(Mutex::new(Kernel { ring, in_flight, free, unsubmitted, free_pins }));
+        let kernel = Arc::new(Mutex::new(Kernel {
+            ring,
+            in_flight,
+            free,
+            unsubmitted,
+            free_pins,
+            workers: Workers::new(workers),
+        }));
         let (queue, queued) = mpsc::unbounded_channel();
         let (batch, over) = Default::default();
         let mut task = Task { kernel: Arc::clone(&kernel), queued, completions, batch, over };
-        runtime.spawn(poll_fn(move |context| task.poll(context)));
-        Ok(Self { queue, kernel })
+        Ok((Self { queue, kernel }, poll_fn(move |context| task.poll(context))))
     }
 
     /// Does an operation, even if the future is dropped after its first poll.
     pub(super) async fn submit(&self, operation: Operation, slot: OwnedSemaphorePermit) -> Finished {
         let (answer, finished) = oneshot::channel();
         let statx = entry::statx_box(&operation);
-        self.queue.send(InFlight { operation, statx, answer, _slot: slot }).map_err(|_| Errno::CANCELED)?;
+        self.queue
+            .send(InFlight { operation, statx, answer, period: 0, _slot: slot })
+            .map_err(|_| Errno::CANCELED)?;
         finished.await.unwrap_or(Err(Errno::CANCELED))
     }
 
@@ -161,6 +194,10 @@ impl Task {
         if !kernel.turn(0, &mut self.over) {
             context.waker().wake_by_ref();
         }
+        if let Some(limit) = kernel.workers.poll(context) {
+            kernel.limit_workers(limit);
+            context.waker().wake_by_ref();
+        }
         let is_idle = kernel.is_idle();
         drop(kernel);
         self.deliver();
@@ -193,7 +230,17 @@ impl Kernel {
         self.free.len() == self.in_flight.len()
     }
 
-    fn insert(&mut self, operation: InFlight) {
+    /// The kernel starts a worker only when work arrives, or when another worker begins to sleep. So the next turn submits a no-op
+    /// for a worker. If the queue has no room for it, the entries there have the same effect.
+    fn limit_workers(&mut self, limit: u32) {
+        let _ = self.ring.submitter().register_iowq_max_workers(&mut [limit, 0]);
+        let nudge = opcode::Nop::new().build().flags(squeue::Flags::ASYNC).user_data(NUDGE);
+        // SAFETY: the entry points to nothing.
+        let _ = unsafe { self.ring.submission().push(&nudge) };
+    }
+
+    fn insert(&mut self, mut operation: InFlight) {
+        operation.period = self.workers.on_begun();
         let index = self.free.pop().unwrap_or_else(|| {
             self.in_flight.push(None);
             self.in_flight.len() - 1
@@ -219,12 +266,13 @@ impl Kernel {
             // After a failure the entries stay in the queue for the next turn.
             let _ = self.ring.submit_and_wait(wanted);
         }
-        for completion in self.ring.completion() {
+        for completion in self.ring.completion().filter(|completion| completion.user_data() != NUDGE) {
             let index = usize::try_from(completion.user_data()).expect("we gave it an index");
             let in_flight = self.in_flight[index].as_mut().expect("each entry completes once");
             match entry::step(&mut in_flight.operation, in_flight.statx.as_ref(), completion.result()) {
                 Step::Again => self.unsubmitted.push(index),
                 Step::Finished(finished) => {
+                    self.workers.on_ended(in_flight.period);
                     over.push((self.in_flight[index].take().expect("it was just used"), finished));
                     self.free.push(index);
                 }
