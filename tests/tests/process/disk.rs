@@ -20,6 +20,12 @@ impl Disk {
         Self { at: at.to_owned() }
     }
 
+    /// Every write waits until the result is dropped.
+    pub(crate) fn freeze(&self) -> Frozen<'_> {
+        must("fsfreeze", &["--freeze"], &[&self.at]);
+        Frozen(self)
+    }
+
     /// Takes every block that is left, as another user of the file system would.
     pub(crate) fn take_all(&self, into: &str) {
         let mut ballast =
@@ -33,6 +39,14 @@ impl Disk {
     /// Gives back what [`Disk::take_all`] took.
     pub(crate) fn give_back(&self, from: &str) {
         std::fs::remove_file(self.at.join(from)).expect("a file of ours");
+    }
+}
+
+pub(crate) struct Frozen<'a>(&'a Disk);
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        let _ = Command::new("fsfreeze").arg("--unfreeze").arg(&self.0.at).status();
     }
 }
 

@@ -18,12 +18,11 @@ fn run(program: &str, arguments: &[&str], path: &Path) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-/// Runs a command on a path when it is dropped.
-struct Finally(&'static str, &'static str, PathBuf);
+struct LoopDevice(PathBuf);
 
-impl Drop for Finally {
+impl Drop for LoopDevice {
     fn drop(&mut self) {
-        let _ = Command::new(self.0).arg(self.1).arg(&self.2).status();
+        let _ = Command::new("losetup").arg("--detach").arg(&self.0).status();
     }
 }
 
@@ -35,17 +34,15 @@ fn others_go_on(io: &str, is_device: bool) {
     cluster.configure(&[("io = \"auto\"", &format!("io = \"{io}\""))]);
     cluster.up();
     let mount = cluster.scratch().join("other");
-    let _disk = Disk::mount(&cluster.scratch().join("image"), 32 << 20, &mount);
+    let disk = Disk::mount(&cluster.scratch().join("image"), 32 << 20, &mount);
     let file = mount.join("origin");
     std::fs::write(&file, vec![0; 4 << 20]).expect("it fits");
-    let device = is_device
-        .then(|| Finally("losetup", "--detach", run("losetup", &["--find", "--show"], &file).into()));
-    let origin = device.as_ref().map_or(&file, |device| &device.2);
+    let device = is_device.then(|| LoopDevice(run("losetup", &["--find", "--show"], &file).into()));
+    let origin = device.as_ref().map_or(&file, |device| &device.0);
     cluster.csnap(&["volume", "create", "hung", "--origin", origin.to_str().expect("it is text")]);
     let mut hung = Nbd::must_open(&cluster.socket(1), "hung");
 
-    run("fsfreeze", &["--freeze"], &mount);
-    let frozen = Finally("fsfreeze", "--unfreeze", mount);
+    let frozen = disk.freeze();
     for at in 0..WRITES {
         hung.send(WRITE, at * u64::from(BLOCK), BLOCK, &[1; BLOCK as usize]);
     }

@@ -15,7 +15,7 @@ use super::writer::{Writer, ms, stamped};
 
 pub(crate) const MIB: usize = 1 << 20;
 
-fn start_with(prepare: impl FnOnce(&Cluster)) -> Cluster {
+pub(crate) fn start_with(prepare: impl FnOnce(&Cluster)) -> Cluster {
     let mut cluster = Cluster::new(3, Vec::new());
     prepare(&cluster);
     cluster.up_with(&["--replicated"]);

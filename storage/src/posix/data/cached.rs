@@ -11,7 +11,7 @@ use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use super::ahead::{self, ReadAhead};
 use super::backlog::{self, Backlog};
 use super::pace::{INLINE_WRITES, Pace, Time};
-use super::{BLOCK, data_of};
+use super::{BLOCK, data_of, resident};
 use crate::errno::{errno_of, storage_error};
 use crate::posix::PosixFile;
 use crate::posix::operation::{FOLIO_BYTES_MAX, Operation, WriteJob};
@@ -25,14 +25,23 @@ const INLINE_BYTES_MAX: usize = 256 << 10;
 pub(super) struct PageCache {
     /// The file system has no `RWF_NOWAIT`.
     always_waits: AtomicBool,
+    /// The reader has another source for the data, so it must not sleep even if this disk hangs.
+    is_lent: bool,
     ahead: ReadAhead,
     pace: Pace,
     pub(super) backlog: Backlog,
 }
 
 impl PageCache {
+    pub(super) fn of_lent_file() -> Self {
+        Self { is_lent: true, ..Self::default() }
+    }
+
     /// See [`VolumeStorage::try_read`](crate::VolumeStorage::try_read).
     pub(super) fn try_read(&self, file: &PosixFile, offset: u64, buf: &mut [u8]) -> Option<usize> {
+        if self.is_lent && resident::is_missing(file.fd(), offset, buf.len()) {
+            return None;
+        }
         let mut done = 0;
         while done < buf.len() {
             if self.always_waits.load(Ordering::Relaxed) {

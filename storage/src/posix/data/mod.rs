@@ -11,6 +11,8 @@ mod direct;
 mod open;
 mod pace;
 mod ranges;
+#[allow(unsafe_code, reason = "no library wraps its system call")]
+mod resident;
 mod together;
 
 use std::fs::File;

@@ -60,28 +60,25 @@ pub(super) async fn open(
     };
     let (fd, sector_bytes, on_ring) =
         storage.blocking(path, "open", open).await?.ok_or_else(|| not_storage(path))?;
-    Ok(storage.file(
-        fd,
-        path,
-        IoMode { direct, on_ring, synchronous: false },
-        Some(Data::new(sector_bytes, direct)),
-    ))
+    let data = Data::new(sector_bytes, (!direct).then(PageCache::default));
+    Ok(storage.file(fd, path, IoMode { direct, on_ring, synchronous: false }, Some(data)))
 }
 
 impl Data {
-    fn new(sector_bytes: Option<u64>, is_direct: bool) -> Self {
+    fn new(sector_bytes: Option<u64>, cache: Option<PageCache>) -> Self {
         let (changes, capabilities, writer_lock, buffered) = Default::default();
-        let cache = (!is_direct).then(PageCache::default);
         Self { sector_bytes, changes, cache, capabilities, writer_lock, buffered }
     }
 }
 
 impl PosixFile {
-    /// A buffered data file that another process has opened for reading.
+    /// A buffered data file that another process has opened for reading. With an engine that is [apart](Engine::apart), a hung
+    /// disk never stops the calling thread.
     pub(crate) fn lent(engine: &Engine, fd: OwnedFd, on_ring: bool) -> Self {
         let queue = Queue::new(engine, VOLUME_OPERATIONS_MAX, THREADS).into();
         let mode = IoMode { direct: false, on_ring, synchronous: false };
-        Self::new(fd, "a file of the replica", mode, queue, Some(Data::new(None, false)))
+        let data = Data::new(None, Some(PageCache::of_lent_file()));
+        Self::new(fd, "a file of the replica", mode, queue, Some(data))
     }
 
     /// Reads such a file, up to its end.

@@ -36,7 +36,7 @@ pub(super) struct Findings {
 pub(super) struct Carrier {
     session: Arc<Session>,
     start: Instant,
-    /// Does the direct reads. Without it, the session asks for no permits.
+    /// The model for the engine of direct reads. Without it, the session asks for no permits.
     engine: Option<Engine>,
     line: Mutex<Line>,
     findings: Mutex<Findings>,
@@ -174,7 +174,7 @@ impl Carrier {
                         self.local.send_if_modified(|known| std::mem::replace(known, local) != local);
                     }
                     if let Reply::OutcomeAt(id, Ok(Answer::Permit(permit)), _) = &reply
-                        && let Some(lent) = reader.borrower.as_ref()?.take(self.engine.as_ref()?)
+                        && let Some(lent) = reader.borrower.as_ref()?.take()
                     {
                         line.link.on_lent(*id, permit, lent);
                     }
@@ -197,9 +197,13 @@ impl Carrier {
 
     async fn dial(&self, address: SocketAddr) -> Option<(Reader, Writer)> {
         if self.session.is_local()
-            && let Ok(halves) = wire::connect(address, tls(), Party::LocalClient(self.session.id())).await
+            && let Ok((mut reader, writer)) =
+                wire::connect(address, tls(), Party::LocalClient(self.session.id())).await
         {
-            return Some(halves);
+            if let Some((borrower, engine)) = reader.borrower.as_mut().zip(self.engine.as_ref()) {
+                borrower.engine = Some(engine.apart().await);
+            }
+            return Some((reader, writer));
         }
         match wire::connect(address, tls(), Party::Client(self.session.id())).await {
             Ok(halves) => Some(halves),

@@ -100,6 +100,8 @@ pub(super) struct Borrower {
     socket: OwnedFd,
     board: Arc<Board>,
     disk: Arc<Health>,
+    /// Reads what the page cache lacks. Without it, the client asks for no permits.
+    pub(super) engine: Option<Engine>,
 }
 
 /// Ends the connection once a direct read has taken too long.
@@ -118,12 +120,13 @@ impl Borrower {
             socket,
             board: board_of(MmapOptions::new().map_raw_read_only(&board)?)?,
             disk: Arc::default(),
+            engine: None,
         })
     }
 
     /// The files of the permit that has just arrived.
-    pub(super) fn take(&self, engine: &Engine) -> Option<Lent> {
-        let mut is_on_ring = [0];
+    pub(super) fn take(&self) -> Option<Lent> {
+        let (engine, mut is_on_ring) = (self.engine.as_ref()?, [0]);
         let files: [OwnedFd; 2] =
             descriptors::receive(&self.socket, &mut is_on_ring).ok()?.descriptors.try_into().ok()?;
         if OPEN.load(Ordering::Relaxed) as u64 >= *OPEN_MAX {

@@ -28,8 +28,8 @@ pub(super) struct Shortcut {
     pub(super) submitted: Notify,
 }
 
-/// From now on, the calling thread takes shortcuts, and does direct reads on `engine`. It must run a tokio runtime of its own, and
-/// never block on a storage.
+/// From now on, the calling thread takes shortcuts, and does direct reads on engines like `engine`. It must run a tokio runtime of its
+/// own, and never block on a storage.
 #[doc(hidden)]
 pub fn take_shortcuts(engine: Engine) {
     SHORTCUTS.set(Some((engine, BTreeMap::new())));
