@@ -521,3 +521,31 @@ conformance!(uring_shared);
 conformance!(simulated);
 conformance!(replicated);
 conformance!(rados, all());
+
+mod full_rados {
+    use super::*;
+
+    fn set_quota(bytes: &str) {
+        let words = ["osd", "pool", "set-quota", "small", "max_bytes", bytes];
+        assert!(std::process::Command::new("ceph").args(words).status().unwrap().success());
+    }
+
+    /// Each write takes the key of the note before it, so the key is gone only if the failed write has removed it.
+    #[tokio::test]
+    #[ignore = "needs an outside system"]
+    async fn a_write_that_fails_leaves_no_note() {
+        let location = std::env::var("CSNAP_RADOS").unwrap().replace("volumes", "small") + "/notes";
+        let storage = PoolStorage::open(location.as_ref(), PosixOptions::default()).await.unwrap();
+        let file = storage.create_data("f").await.unwrap();
+        let write = async || {
+            storage.write_noted(&file, 0, blocks(1, 1)).await?;
+            storage.drop_notes(&file, std::iter::once(0..BLOCK).collect()).await
+        };
+        write().await.unwrap();
+        set_quota("1");
+        while write().await.is_ok() {}
+        let notes = storage.notes(&file).await;
+        set_quota("0");
+        assert_eq!(notes.unwrap(), []);
+    }
+}

@@ -18,7 +18,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use super::notes::Slots;
+use super::notes::{self, Slots};
 use super::operation::{Keys, Objects, Step};
 use super::{Outcome, decode, encode, unless};
 use crate::NO_MORE_DATA;
@@ -238,10 +238,12 @@ impl Objects {
             }
             self.mark_written(file, indexes(&bytes), Some(bytes.end)).await?;
         }
-        let write = |index| {
+        let key_for = |index| is_noted.then(|| file.notes.lock().take(within(index, &bytes)));
+        let keys = Vec::from_iter(indexes(&bytes).map(|index| (index, key_for(index))));
+        let write = |(index, key): (u64, Option<String>)| {
             let piece = within(index, &bytes);
             let data = data.slice(len_of(offset..piece.start)..len_of(offset..piece.end));
-            let note = is_noted.then(|| file.notes.lock().take(piece.clone()));
+            let note = key.map(|key| notes::set(key, &piece));
             async move {
                 let (object, at) = (&object_of(file.id, index), piece.start % OBJECT_BYTES);
                 let send = |must_exist: bool| {
@@ -266,8 +268,12 @@ impl Objects {
         };
         // After an error, too, no piece may still be in flight.
         let written: Outcome<()> =
-            futures_util::future::join_all(indexes(&bytes).map(write)).await.into_iter().collect();
+            futures_util::future::join_all(keys.iter().cloned().map(write)).await.into_iter().collect();
         if is_noted && written.is_err() {
+            // A piece may have landed. The writer commits none of them, so a later fence must not adopt one.
+            for (index, key) in keys.into_iter().filter_map(|(index, key)| Some((index, key?))) {
+                self.cut(&object_of(file.id, index), Step::Unset(key)).await?;
+            }
             file.notes.lock().free(&bytes);
         }
         written

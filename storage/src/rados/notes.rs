@@ -1,7 +1,7 @@
 //! A note is a key of the data object, which the operation that writes the data sets too.
 //!
 //! Removing a key would cost another operation. So a dropped note stays until a later one in its object takes its key, and an object
-//! has only as many keys as it ever had notes at once.
+//! has only as many keys as it ever had notes at once. Only a write that fails removes its keys.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,14 +21,13 @@ const READS_AT_ONCE: usize = 64;
 pub(super) struct Slots(BTreeMap<u64, Vec<Option<Range<u64>>>>);
 
 impl Slots {
-    /// The step that notes a range within one object.
-    pub(super) fn take(&mut self, piece: Range<u64>) -> Step {
+    /// The key for the note of a range within one object.
+    pub(super) fn take(&mut self, piece: Range<u64>) -> String {
         let slots = self.0.entry(piece.start / OBJECT_BYTES).or_default();
         let free = slots.iter().position(Option::is_none).unwrap_or(slots.len());
         slots.resize(slots.len().max(free + 1), None);
-        let value = format!("{} {}", encode(piece.start), encode(piece.end));
         slots[free] = Some(piece);
-        Step::Set(format!("{PREFIX}{free:x}"), value)
+        format!("{PREFIX}{free:x}")
     }
 
     /// Frees the keys of one write.
@@ -42,6 +41,10 @@ impl Slots {
             }
         }
     }
+}
+
+pub(super) fn set(key: String, piece: &Range<u64>) -> Step {
+    Step::Set(key, format!("{} {}", encode(piece.start), encode(piece.end)))
 }
 
 impl Objects {
@@ -76,13 +79,9 @@ mod tests {
     #[test]
     fn a_key_is_reused_only_after_its_note_was_dropped() {
         let mut slots = Slots::default();
-        let key = |slots: &mut Slots, bytes| match slots.take(bytes) {
-            Step::Set(key, _) => key,
-            step => panic!("{step:?}"),
-        };
-        let keys = [0..4096, 0..4096, OBJECT_BYTES..OBJECT_BYTES + 4096].map(|bytes| key(&mut slots, bytes));
+        let keys = [0..4096, 0..4096, OBJECT_BYTES..OBJECT_BYTES + 4096].map(|bytes| slots.take(bytes));
         assert_eq!(keys, ["note.0", "note.1", "note.0"]);
         slots.free(&(0..4096));
-        assert_eq!([8192..12288, 4096..8192].map(|bytes| key(&mut slots, bytes)), ["note.0", "note.2"]);
+        assert_eq!([8192..12288, 4096..8192].map(|bytes| slots.take(bytes)), ["note.0", "note.2"]);
     }
 }
