@@ -11,6 +11,7 @@
 mod by_catalogue;
 mod by_state;
 mod copier;
+mod notes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,8 +23,7 @@ use self::copier::Copier;
 use crate::catalogue::{self, VolumeEntry};
 use crate::check::served_by;
 use crate::replay::StateReplay;
-
-use crate::state::{Origin, State, Volume};
+use crate::state::{Origin, State};
 use crate::term::{Follower, Pool, PoolError, names, open_pool, verify};
 
 /// Why nothing can be salvaged.
@@ -75,6 +75,8 @@ pub struct Salvage<S> {
     /// As far as the journal could be read.
     state: Option<State>,
     is_journal_whole: bool,
+    /// Why the notes of a volume could not be read.
+    unread_notes: BTreeMap<VolumeId, String>,
     /// From the catalogue, and guessed for files that it does not know.
     volumes: BTreeMap<VolumeId, VolumeEntry>,
     guessed: BTreeSet<VolumeId>,
@@ -102,12 +104,12 @@ impl<S: Storage> Salvage<S> {
             Some(pool) => read_journal(pool, newest.journal_end_min()).await?,
             None => (None, false),
         };
-        if let Some(state) = state
-            .as_mut()
-            .filter(|_| pool.as_ref().is_some_and(|pool| pool.toml.features.has(Feature::Notes)))
-        {
-            adopt_notes(storage, state).await?;
-        }
+        let unread_notes = match (&mut state, &pool) {
+            (Some(state), Some(pool)) if pool.toml.features.has(Feature::Notes) => {
+                notes::adopt(storage, state).await
+            }
+            _ => BTreeMap::new(),
+        };
         let catalogue = newest.catalogue.unwrap_or_default();
         let stale = match pool {
             None => Some("pool.toml is damaged or missing"),
@@ -122,6 +124,7 @@ impl<S: Storage> Salvage<S> {
             storage: storage.clone(),
             state,
             is_journal_whole,
+            unread_notes,
             volumes: catalogue.volumes.into_iter().map(|volume| (volume.id, volume)).collect(),
             guessed: BTreeSet::new(),
             stale,
@@ -217,6 +220,9 @@ impl<S: Storage> Salvage<S> {
         write: &mut dyn FnMut(u64, &[u8]) -> io::Result<()>,
     ) -> io::Result<Vec<String>> {
         let mut copier = Copier::new(&self.storage, write);
+        if let Some(why) = self.unread_notes.get(&image.volume).filter(|_| image.epoch.is_none()) {
+            copier.doubt(format!("the last writes may be missing: {why}"));
+        }
         match (image.source, &self.state) {
             (Source::State, Some(state)) => {
                 if !self.is_journal_whole {
@@ -229,21 +235,6 @@ impl<S: Storage> Salvage<S> {
         }
         Ok(copier.into_doubts())
     }
-}
-
-/// Adds the writes that the last writers had answered, and that no server has recorded.
-async fn adopt_notes<S: Storage>(storage: &S, state: &mut State) -> Result<(), StorageError> {
-    let is_written = |volume: &&Volume| volume.is_layered() && state.writer_of(volume.id).is_some();
-    let mut records = Vec::new();
-    for volume in state.volumes().filter(|_| storage.capabilities().keeps_notes()).filter(is_written) {
-        match storage.open(&volume.current_layer().path(), Access::Read).await {
-            Err(StorageError::NotFound { .. }) => {}
-            file => records.extend(volume.adoption_of(&storage.notes(&file?).await?)),
-        }
-    }
-    // A record fails only where the map is damaged, which the copy reports.
-    records.iter().for_each(|record| _ = state.apply(record));
-    Ok(())
 }
 
 /// The state as far as it can be read, and whether that is all of it. The journal is known to have reached the term and position `end_min`.

@@ -17,6 +17,7 @@ pub mod payload;
 pub mod protocol;
 #[cfg(feature = "shell")]
 mod shell;
+pub mod shown_notes;
 #[allow(missing_docs, clippy::must_use_candidate, reason = "the module describes its items")]
 pub mod sums;
 

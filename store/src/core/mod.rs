@@ -18,29 +18,27 @@
 
 mod applying;
 mod consensus;
+mod io;
 mod repair;
 mod serving;
 mod ticker;
 mod turn;
 
-use core::net::SocketAddr;
-use std::collections::BTreeMap;
-
-use csnap_proto::Name;
 use csnap_storage::Fate;
-use csnap_storage::replicated::protocol::{Change, FileId, Reply, Request, SessionId};
+use csnap_storage::replicated::protocol::{Change, FileId};
 
 use self::applying::{Applying, Checkpointed};
 pub use self::consensus::RaftMessage;
 use self::consensus::{Consensus, Decisions, describe_group_change, is_listening_first};
+pub use self::io::{ConnId, Input, Output, Settings};
 use self::repair::{Repair, copy_again, copy_journal_again, drop_overtaken_resync};
 use self::serving::{Read, Reader, Serving, list_files};
 pub use self::ticker::{TICK, Ticker};
 use self::turn::{Life, Turn};
 use crate::ReplicaId;
 use crate::canary::Flaw;
-use crate::disk::{DiskError, Done, Job, Recovered, Sizes};
-use crate::message::{Body, Condition, Entry, Envelope, Evidence, Order, Report, Response, View};
+use crate::disk::{DiskError, Done, Job, Recovered};
+use crate::message::{Body, Condition, Entry, Envelope, Evidence, Report, View};
 use crate::state::{Command, State};
 
 /// A store that has neither written nor scrubbed for this long is idle.
@@ -51,89 +49,6 @@ const REPORT_TICKS: u64 = 10;
 
 /// A disk that takes this long for one job has failed.
 const HUNG_TICKS: u64 = 1200;
-
-/// A connection of a client or an operator. Numbers are not reused.
-pub type ConnId = u64;
-
-/// What a store is told when it starts.
-#[derive(Clone, Debug)]
-#[allow(missing_docs, reason = "as in the configuration file")]
-pub struct Settings {
-    pub node: Name,
-    pub address: SocketAddr,
-    pub replicas: BTreeMap<Name, SocketAddr>,
-    /// Raised to a majority, and cut to the number of voters.
-    pub quorum: usize,
-    pub sizes: Sizes,
-    /// For reports.
-    pub pid: u32,
-    pub dir: String,
-    /// The seed of all random choices.
-    pub seed: u64,
-}
-
-/// An event for the core.
-#[derive(Debug)]
-#[allow(missing_docs, reason = "the variants explain their fields")]
-pub enum Input {
-    Tick,
-    /// A client has said hello.
-    Client {
-        conn: ConnId,
-        session: SessionId,
-    },
-    Request {
-        conn: ConnId,
-        request: Request,
-    },
-    Order {
-        conn: ConnId,
-        order: Order,
-    },
-    /// A client is gone.
-    Closed {
-        conn: ConnId,
-    },
-    Peer(Envelope),
-    /// Messages to this address were lost.
-    Unreachable(SocketAddr),
-    Done(Done),
-    /// Hands the lead over, and leaves the directory as an ordinary pool.
-    Stop,
-}
-
-/// An action for the shell.
-#[derive(Debug)]
-#[allow(missing_docs, reason = "the variants explain their fields")]
-pub enum Output {
-    Reply {
-        conn: ConnId,
-        reply: Reply,
-    },
-    Respond {
-        conn: ConnId,
-        response: Response,
-    },
-    Send {
-        to: SocketAddr,
-        envelope: Envelope,
-    },
-    /// Jobs run at the same time, and each ends in an [`Input::Done`].
-    Start(Job),
-    /// Every permit for direct reads must be revoked before a later job begins.
-    Revoke,
-    /// For the log.
-    Note(String),
-    /// The disk has failed. From now on the store only reports the failure, until the shell reopens the disk with a new [`Store`].
-    Failed(String),
-    Stopped,
-    /// For the simulation's checks: an agreed entry, and whether the entry took effect.
-    #[cfg(feature = "canary")]
-    Agreed {
-        entry: crate::message::Entry,
-        is_effective: bool,
-    },
-}
 
 /// One replica. See the [module](self).
 pub struct Store {
@@ -430,12 +345,9 @@ impl Store {
             self.lower.turn.note("the replica is incomplete, so its directory is not left as a pool");
         } else if self.has_undecided_changes && !Flaw::ShowUndecided.is_on() {
             self.lower.turn.note("no leader has confirmed the journal's last writes, so the directory is not left as a pool; if the other replicas are lost, run csnap store recover");
-        } else if self.state().has_notes() {
-            self.lower.turn.note(
-                "the server has not recorded the last first writes, so the directory is not left as a pool",
-            );
         } else {
-            return self.lower.turn.output(Output::Start(Job::Show(self.state().names.clone())));
+            let show = Job::Show(self.state().names.clone(), self.state().notes_by_path());
+            return self.lower.turn.output(Output::Start(show));
         }
         self.lower.turn.output(Output::Stopped);
     }

@@ -30,6 +30,7 @@ use bytes::Bytes;
 use csnap_proto::Name;
 use csnap_storage::replicated::board::Board;
 use csnap_storage::replicated::protocol::{Answer, FileId, Permit};
+use csnap_storage::replicated::shown_notes::ShownNotes;
 use csnap_storage::{Access, StorageError, VolumeStorage};
 
 pub use self::checkpoint::{Checkpoint, Encoded, Head, Shape, pool_of, term_of};
@@ -94,8 +95,8 @@ pub enum Job {
     Permit { id: u64, file: FileId, zone: u64 },
     /// Syncs the main store, and then stores this checkpoint.
     Checkpoint(Encoded),
-    /// Makes the directory an ordinary pool with these names.
-    Show(Names),
+    /// Makes the directory an ordinary pool with these names, and with these notes beside it.
+    Show(Names, Option<ShownNotes>),
     /// Measures the free space, and drops or restores the ballast.
     Measure,
 }
@@ -252,9 +253,9 @@ impl<S: VolumeStorage> Disk<S> {
             }
             Job::Permit { id, file, zone } => Done::Permit { id, permit: self.main.permit(file, zone) },
             Job::Checkpoint(bytes) => Box::pin(self.checkpoint(&bytes)).await.map(|()| Done::Checkpointed)?,
-            Job::Show(names) => {
+            Job::Show(names, notes) => {
                 Box::pin(self.main.make_plain(names.sizes())).await?;
-                Box::pin(view::show(&self.storage, &names)).await.map(|()| Done::Shown)?
+                Box::pin(view::show(&self.storage, &names, notes)).await.map(|()| Done::Shown)?
             }
             Job::Measure => {
                 self.progress.sync_if_changed().await?;

@@ -88,9 +88,8 @@ impl<S: VolumeStorage> Survivor<S> {
         }
     }
 
-    /// Recovers it as the group `group`, which must be random, and leaves the directory as an ordinary pool unless the replica
-    /// holds notes, which such a pool cannot show. `unix_seconds` is the present time.
-    /// After an interruption the replica serves nothing of what it holds until it is recovered again.
+    /// Recovers it as the group `group`, which must be random, and leaves the directory as an ordinary pool. `unix_seconds` is the
+    /// present time. After an interruption the replica serves nothing of what it holds until it is recovered again.
     ///
     /// # Errors
     /// If the disk fails.
@@ -132,10 +131,7 @@ impl<S: VolumeStorage> Survivor<S> {
             whole_from: 0,
         };
         disk.checkpoint(&head.encode(&state)).await?;
-        if state.has_notes() {
-            return Ok(());
-        }
         disk.main.make_plain(state.names.sizes()).await?;
-        Ok(view::show(&disk.storage, &state.names).await?)
+        Ok(view::show(&disk.storage, &state.names, state.notes_by_path()).await?)
     }
 }

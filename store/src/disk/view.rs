@@ -3,14 +3,25 @@
 
 use std::collections::BTreeSet;
 
+use csnap_storage::replicated::shown_notes::{self, ShownNotes};
 use csnap_storage::{Result, StorageError, VolumeStorage};
 
 use super::main::{FILES, path_of};
-use super::{if_found, private, sync_dir};
+use super::{if_found, open_or_create, private, sync_dir};
 use crate::state::{Named, Names, PRIVATE};
 
-/// The files at the top go last, so a directory that has `pool.toml` has every volume.
-pub(super) async fn show(storage: &impl VolumeStorage, names: &Names) -> Result<()> {
+/// The files at the top go last, so a directory that has `pool.toml` has every volume, and the notes.
+pub(super) async fn show(
+    storage: &impl VolumeStorage,
+    names: &Names,
+    notes: Option<ShownNotes>,
+) -> Result<()> {
+    if let Some(bytes) = notes.as_ref().map(shown_notes::encode) {
+        let file = open_or_create(storage, shown_notes::PATH).await?;
+        storage.set_len(&file, bytes.len() as u64).await?;
+        storage.write_and_sync(&file, 0, bytes.into()).await?;
+        sync_dir(storage, PRIVATE).await?;
+    }
     let (top, below): (Vec<_>, Vec<_>) =
         names.paths().partition(|(path, named)| *named != Named::Directory && !path.contains('/'));
     for part in [below, top] {

@@ -17,6 +17,7 @@ use csnap_proto::Name;
 use csnap_storage::replicated::protocol::{
     Answer, Change, FILE_BYTES_MAX, FileId, Outcome, Refusal, Row, SessionId, split_batch,
 };
+use csnap_storage::replicated::shown_notes::ShownNotes;
 use serde::{Deserialize, Serialize};
 
 pub use self::changed::Changed;
@@ -205,10 +206,14 @@ impl State {
         Effects::new()
     }
 
-    /// Whether some writes have notes that the server may not have recorded yet.
-    #[must_use]
-    pub fn has_notes(&self) -> bool {
-        self.notes.as_ref().is_some_and(|notes| !notes.is_empty())
+    /// `None` if the pool has never had a batch of writes.
+    pub(crate) fn notes_by_path(&self) -> Option<ShownNotes> {
+        let notes = self.notes.as_ref()?;
+        let of_path = |(path, named): (&str, Named)| {
+            let Named::File(file) = named else { return None };
+            Some((path.to_owned(), Vec::from_iter(notes.of(file)))).filter(|(_, notes)| !notes.is_empty())
+        };
+        Some(self.names.paths().filter_map(of_path).collect())
     }
 
     /// Whether the storage refuses this client.

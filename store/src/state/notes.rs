@@ -26,10 +26,6 @@ impl Notes {
         (!rest.is_empty()).then(|| postcard::from_bytes(rest)).transpose()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// Returns whether there was room.
     pub(super) fn add(&mut self, file: FileId, bytes: Range<u64>) -> bool {
         if self.0.len() >= NOTES_MAX {

@@ -1,11 +1,12 @@
 //! The short paths of a replicated pool: reads that need no store, and first writes that need no server.
 
-use std::process::Command;
+use std::process::{Command, Stdio};
 
-use super::cluster::{Cluster, binary, is_alive, is_stopped, signal, wait_until};
+use super::cluster::{Cluster, is_alive, is_stopped, signal, wait_until};
+use super::disk::Disk;
 use super::nbd::Nbd;
 use super::programs::{must, path};
-use super::replicated::{MIB, csnap, dir, health, member, pid, start};
+use super::replicated::{MIB, csnap, dir, health, member, pid, start, start_with};
 use super::scripts::ask;
 
 fn stop(pid: u32) {
@@ -73,6 +74,43 @@ fn a_guest_reads_while_every_store_is_stopped_and_lets_go_of_a_dead_stores_files
     signal(supervisor, "CONT");
 }
 
+/// The replica's disk is a loop device on a frozen file system. Once its queue is full, whoever submits a read to it sleeps.
+#[test]
+fn a_guest_is_served_while_the_disk_of_its_local_replica_hangs() {
+    const BLOCKS: u64 = 64;
+    let mut disks = Vec::new();
+    let cluster = start_with(|cluster| {
+        let (below, store) = (cluster.scratch().join("below"), cluster.data().join("store1"));
+        std::fs::create_dir_all(&store).unwrap();
+        disks.push(Disk::mount(&cluster.scratch().join("image"), 2 << 30, &below));
+        disks.push(Disk::mount(&below.join("image"), 1 << 30, &store.join("data")));
+    });
+    let (replica, exporter) = (dir(&member(&cluster, 1)), cluster.pid("n1", "export_pid"));
+    csnap(&cluster, "store move n2");
+    let mut guest = Nbd::must_open(&cluster.socket(1), "demo");
+    let offset = |block| block * MIB as u64;
+    (0..BLOCKS).for_each(|block| assert_eq!(guest.write(offset(block), &[7; 4096]), 0));
+    csnap(&cluster, "store scrub");
+    wait_until("it reads directly", || guest.read(0, 4096).is_ok() && has_replica_files_open(exporter));
+    let filler = replica.join(".replica/filler");
+    std::fs::write(&filler, vec![1; 8 * MIB]).unwrap();
+    must("sync", &["--file-system", path(&replica)]);
+    let evict = ["-exec", "dd", "if={}", "iflag=nocache", "count=0", "status=none", ";"];
+    must("find", &[&[path(&replica.join(".replica/files")), "-type", "f"], &evict[..]].concat());
+
+    let frozen = disks[0].freeze();
+    let load = "--name=fill --thread --ioengine=libaio --direct=1 --rw=randwrite --iodepth=512 --filename";
+    let mut fio =
+        Command::new("fio").args(load.split(' ')).arg(&filler).stdout(Stdio::null()).spawn().unwrap();
+    wait_until("the disk takes no more requests", || {
+        must("ps", &["-L", "-o", "stat=", &fio.id().to_string()]).contains('D')
+    });
+    (1..BLOCKS).for_each(|block| assert_eq!(guest.read(offset(block), 4096), Ok(vec![7; 4096])));
+    assert_eq!((guest.write(0, &[8; 4096]), guest.read(0, 4096)), (0, Ok(vec![8; 4096])));
+    drop(frozen);
+    assert!(fio.wait().unwrap().success());
+}
+
 #[test]
 fn first_writes_need_no_server_and_outlive_their_exporter_and_their_node() {
     let cluster = start();
@@ -111,15 +149,14 @@ fn the_last_replica_gives_up_the_writes_that_no_server_has_recorded() {
     let _running = guest_with_unrecorded_writes(&cluster);
     cluster.crash();
     csnap(&cluster, "store recover n3 --yes");
-    let to = cluster.scratch().join("salvaged");
-    let refusal = cluster.refused(1, &["salvage", "--pool", path(&dir(&last)), "--to", path(&to)]);
-    assert!(refusal.contains("--pool replicated://"), "{refusal}");
-
-    let config = cluster.data().join("store3/store.toml");
-    let mut store = Command::new(binary()).args(["store", "--config", path(&config)]).spawn().unwrap();
-    let pool = format!("replicated://{}", last["address"].as_str().unwrap());
-    let salvaged = cluster.run(&["salvage", "--pool", &pool, "--to", path(&to)]);
-    let _ = (store.kill(), store.wait());
-    assert!(salvaged.status.success(), "{salvaged:?}");
+    let (replica, to) = (dir(&last), cluster.scratch().join("salvaged"));
+    cluster.csnap(&["salvage", "--pool", path(&replica), "--to", path(&to)]);
     assert!(std::fs::read(to.join("vm.raw")).unwrap() == expected());
+
+    std::fs::write(replica.join(".replica/notes"), "damaged").unwrap();
+    let to = cluster.scratch().join("doubtful");
+    let salvaged = cluster.run(&["salvage", "--pool", path(&replica), "--to", path(&to)]);
+    let said = String::from_utf8_lossy(&[salvaged.stdout, salvaged.stderr].concat()).into_owned();
+    assert!(!salvaged.status.success() && said.contains("the last writes may be missing"), "{said}");
+    assert!(std::fs::read(to.join("vm@a.raw")).unwrap()[..2 * MIB] == [1; 2 * MIB]);
 }
