@@ -81,6 +81,11 @@ pub async fn create(
     {
         rados.prepare().await?;
     }
+    if let Some(stores) = Stores::of_pool(path)
+        && let Some(address) = stores.find_older().await
+    {
+        bail!("the store at {address} runs an older release; upgrade and restart it, then try again");
+    }
     let toml = PoolToml::for_storage(PoolId(draw()), shared, report.capabilities);
     Ok((create_pool(storage, &toml).await?, report))
 }
@@ -128,7 +133,7 @@ pub fn expect_location(path: &Path) -> anyhow::Result<()> {
     );
     ensure!(
         !is_replica(path) || directory::exists(&path.join(names::HEADS)),
-        "{} is the replica of a store that runs, has crashed, or stopped under writes; start the stores and pass --pool replicated://ADDRESS, or, if the other replicas are lost, first run csnap store recover",
+        "{} is the replica of a store that runs, has crashed, or has writes that no leader confirmed; start the stores and pass --pool replicated://ADDRESS, or, if the other replicas are lost, first run csnap store recover",
         path.display()
     );
     check_address(path)

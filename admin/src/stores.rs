@@ -10,6 +10,7 @@ use csnap_control::store::{
 };
 use csnap_proto::Name;
 use csnap_storage::pool::Location;
+use csnap_storage::replicated::frame::VERSION_NEWEST;
 use csnap_storage::replicated::protocol::{OF_SEVERAL_POOLS, Party, REPLICAS_MAX, most_named};
 use csnap_storage::replicated::wire::{self, FRAME_BYTES_MAX, Reader, Writer};
 use csnap_storage::replicated::{self, Address};
@@ -22,7 +23,6 @@ use tokio::time::timeout;
 use super::hosts::Hosts;
 use super::lockds;
 use crate::error::{fail, one_line};
-use csnap_storage::replicated::frame::VERSION_NEWEST;
 
 /// A store that takes longer to say how it is counts as away.
 const SHOW_WITHIN: Duration = Duration::from_secs(1);
@@ -119,6 +119,15 @@ impl Stores {
             Err(_) => Some(format!("perhaps the store of {node} (it does not answer; start or remove it)")),
         };
         Ok(join_all(view.members.into_iter().map(why)).await.into_iter().flatten().collect())
+    }
+
+    /// A store that answers, and is of an older release.
+    pub async fn find_older(&self) -> Option<SocketAddr> {
+        let older = async |address| {
+            let Line(_, writer) = Line::to(address).await.ok()?;
+            (writer.version < VERSION_NEWEST).then_some(address)
+        };
+        join_all(self.0.iter().copied().map(older)).await.into_iter().flatten().next()
     }
 
     pub async fn all_listen(&self) -> bool {
