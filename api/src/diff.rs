@@ -92,7 +92,6 @@ impl Cluster {
     }
 }
 
-/// The server learns of writes to a thin volume only once they are durable.
 /// The bytes of a volume that were written, although the server may not know. `None` if only its writer knows them.
 async fn unrecorded(session: &mut Session, name: &Name) -> anyhow::Result<Option<Vec<Range<u64>>>> {
     let VolumeInfo { id, epoch, chunk, size_bytes, head, attached, .. } = session.volume(name).await?;

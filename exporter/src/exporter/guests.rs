@@ -39,7 +39,7 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct Guests {
     volumes: Arc<Volumes>,
-
+    /// As first read. The table of guests learns of later features.
     pool: OnceLock<Pool>,
     /// Only csnap's own exporter process has an agent that replaces it.
     exits_when_fenced: bool,
@@ -86,6 +86,10 @@ fn exit_fenced() -> ! {
 impl Guests {
     pub(super) fn new(volumes: Arc<Volumes>, exits_when_fenced: bool) -> Arc<Self> {
         Arc::new(Self { volumes, pool: OnceLock::new(), exits_when_fenced })
+    }
+
+    pub(super) fn reads_from_cache(&self) -> bool {
+        self.volumes.client.reads_from_cache()
     }
 
     fn bindings(&self) -> &Arc<Bindings> {
@@ -273,12 +277,6 @@ impl Guests {
         if let Some(release) = ticket.and_then(|ticket| self.bindings().part(&ticket, parting)) {
             let _ = self.ask(release).await; // The upkeep repeats it.
         }
-    }
-}
-
-impl Guests {
-    pub(super) fn reads_from_cache(&self) -> bool {
-        self.volumes.reads_from_cache()
     }
 }
 

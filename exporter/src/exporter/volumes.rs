@@ -426,12 +426,6 @@ fn describe(export: &VolumeExport, target: &Target) -> ExportInfo {
     with_sectors(found.describe(target), export.sector_bytes)
 }
 
-impl Volumes {
-    pub(super) fn reads_from_cache(&self) -> bool {
-        self.client.reads_from_cache()
-    }
-}
-
 impl Exports for Volumes {
     type Export = VolumeExport;
 

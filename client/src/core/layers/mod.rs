@@ -11,6 +11,7 @@
 
 mod ahead;
 mod claims;
+mod commit;
 mod multi;
 mod notes;
 mod places;
@@ -441,67 +442,6 @@ impl ClientCore {
         if !extents.is_empty() {
             self.break_off(now, "a map of more than was asked for", out);
         }
-    }
-
-    /// A write that was just looked at may wait for a commit.
-    pub(super) fn say_if_due(&mut self, out: &mut Vec<Output>) {
-        if self.keeps_notes() && self.end.is_none() && self.link.ready().is_some() {
-            self.say(out);
-        }
-    }
-
-    /// Tells the server which chunks were raised and are durable.
-    fn say(&mut self, out: &mut Vec<Output>) {
-        let epoch = self.epoch().expect("the link is ready");
-        let early = self.config.canaries.breaks(Canary::SayBeforeSync);
-        let heedless = self.config.canaries.breaks(Canary::SayDuringReads);
-        loop {
-            let layers = self.layers();
-            if layers.unsaid.messages() == QUERIES_IN_FLIGHT_MAX {
-                return;
-            }
-            let read_since = layers.reading.keys().next().copied().filter(|_| !heedless).unwrap_or(u64::MAX);
-            if early {
-                layers.unsaid.made_durable(layers.unsaid.last());
-            }
-            let said = layers.unsaid.next_message(read_since);
-            if said.is_empty() {
-                return;
-            }
-            let raised = layers.unsaid.ranges(&said);
-            let id = self.send(ToServer::Commit { epoch, raised }, out).expect("the caller saw a connection");
-            self.layers().unsaid.on_said(id, said);
-        }
-    }
-
-    pub(super) fn on_committed(&mut self, id: RequestId, out: &mut Vec<Output>) {
-        let Some(layers) = &mut self.layers else { return };
-        if !layers.unsaid.on_heard(id) {
-            return;
-        }
-        layers.look_again |=
-            std::mem::take(&mut layers.is_full) || layers.claims.is_some() || layers.notes.is_some();
-        let (over, unheard) =
-            layers.unheard.drain(..).partition(|(number, _)| layers.unsaid.is_heard(*number));
-        layers.unheard = unheard;
-        let over: Vec<(u64, RequestKey)> = over;
-        over.into_iter().for_each(|(_, key)| self.complete(key, Ok(()), out));
-    }
-
-    /// The sync of a flush is done; the server may have to hear of what it made durable.
-    pub(super) fn on_flush_synced(&mut self, key: RequestKey, out: &mut Vec<Output>) {
-        if let Some(layers) = self.layers.as_mut().filter(|layers| layers.notes.is_none()) {
-            let number = layers.unsaid.durable();
-            if !layers.unsaid.is_heard(number) {
-                return layers.unheard.push((number, key));
-            }
-        }
-        self.complete(key, Ok(()), out);
-    }
-
-    /// Whether the server has heard of everything that was raised.
-    pub(super) fn is_all_said(&self) -> bool {
-        self.layers.as_ref().is_none_or(Layers::is_settled)
     }
 
     /// A question for places was refused, or what was said of raises. `false` if `id` is neither.

@@ -37,7 +37,7 @@ impl Notes {
         self.held.is_empty() && self.dropping.is_none()
     }
 
-    /// The attachment has failed. The notes stay for the server.
+    /// The attachment has failed. The server adopts the notes if this process is fenced.
     pub(super) fn abandon(&mut self) {
         *self = Self { dropping: self.dropping.take(), ..Self::default() };
     }
