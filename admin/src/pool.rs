@@ -50,8 +50,10 @@ pub fn contains(pool: &Path, file: &Path) -> anyhow::Result<bool> {
     Ok(is_directory(pool) && directory::contains(pool, file)?)
 }
 
+/// Also true of a copy that has a replica's notes, because a server would not adopt those.
 fn is_replica(path: &Path) -> bool {
-    is_directory(path) && directory::exists(&path.join(csnap_control::store::PRIVATE))
+    let signs = [csnap_control::store::PRIVATE, csnap_storage::replicated::shown_notes::PATH];
+    is_directory(path) && signs.iter().any(|name| directory::exists(&path.join(name)))
 }
 
 /// Opens the storage at `path` for a new pool. A directory is created, closed to other users.

@@ -1,10 +1,10 @@
-//! The notes of a stopped replica. Its directory is then a pool on a file system, which has no notes, so they lie in a file beside it.
+//! The notes of a stopped replica. Its directory is then a pool on a file system, which has no notes, so they lie in a file.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Below the replica's directory.
-pub const PATH: &str = ".replica/notes";
+/// Beside `pool.toml`, so that a copy of the pool has it too. It exists only if there are notes.
+pub const PATH: &str = "replica-notes";
 
 /// The notes of each file that has any, by its path.
 pub type ShownNotes = BTreeMap<String, Vec<Range<u64>>>;

@@ -96,7 +96,7 @@ pub enum Job {
     /// Syncs the main store, and then stores this checkpoint.
     Checkpoint(Encoded),
     /// Makes the directory an ordinary pool with these names, and with these notes beside it.
-    Show(Names, Option<ShownNotes>),
+    Show(Names, ShownNotes),
     /// Measures the free space, and drops or restores the ballast.
     Measure,
 }

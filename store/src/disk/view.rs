@@ -11,16 +11,13 @@ use super::{if_found, open_or_create, private, sync_dir};
 use crate::state::{Named, Names, PRIVATE};
 
 /// The files at the top go last, so a directory that has `pool.toml` has every volume, and the notes.
-pub(super) async fn show(
-    storage: &impl VolumeStorage,
-    names: &Names,
-    notes: Option<ShownNotes>,
-) -> Result<()> {
-    if let Some(bytes) = notes.as_ref().map(shown_notes::encode) {
+pub(super) async fn show(storage: &impl VolumeStorage, names: &Names, notes: ShownNotes) -> Result<()> {
+    if !notes.is_empty() {
+        let bytes = shown_notes::encode(&notes);
         let file = open_or_create(storage, shown_notes::PATH).await?;
         storage.set_len(&file, bytes.len() as u64).await?;
         storage.write_and_sync(&file, 0, bytes.into()).await?;
-        sync_dir(storage, PRIVATE).await?;
+        sync_dir(storage, "").await?;
     }
     let (top, below): (Vec<_>, Vec<_>) =
         names.paths().partition(|(path, named)| *named != Named::Directory && !path.contains('/'));
@@ -59,6 +56,15 @@ pub(super) async fn hide(storage: &impl VolumeStorage, names: &Names) -> Result<
             if_found(storage.unlink(path).await)?;
         }
     }
+    remove_notes(storage, &present).await
+}
+
+/// The notes go last, so that no crash leaves the pool without them.
+async fn remove_notes(storage: &impl VolumeStorage, present: &[String]) -> Result<()> {
+    if present.iter().any(|name| name == shown_notes::PATH) {
+        sync_dir(storage, "").await?;
+        storage.unlink(shown_notes::PATH).await?;
+    }
     sync_dir(storage, "").await
 }
 
@@ -71,7 +77,8 @@ async fn remove_if_empty(storage: &impl VolumeStorage, dir: &str) -> Result<()> 
 
 /// Does the same for a replica whose names are lost: removes every link into the main store, and the directories that held them.
 pub(super) async fn hide_unnamed(storage: &impl VolumeStorage) -> super::Result<()> {
-    let mut next = storage.list("").await?;
+    let present = storage.list("").await?;
+    let mut next = present.clone();
     next.retain(|name| name != PRIVATE && name != "lost+found");
     if next.is_empty() {
         return Ok(());
@@ -100,5 +107,5 @@ pub(super) async fn hide_unnamed(storage: &impl VolumeStorage) -> super::Result<
     for dir in emptied.iter().rev() {
         remove_if_empty(storage, dir).await?;
     }
-    Ok(sync_dir(storage, "").await?)
+    Ok(remove_notes(storage, &present).await?)
 }

@@ -206,14 +206,13 @@ impl State {
         Effects::new()
     }
 
-    /// `None` if the pool has never had a batch of writes.
-    pub(crate) fn notes_by_path(&self) -> Option<ShownNotes> {
-        let notes = self.notes.as_ref()?;
+    pub(crate) fn notes_by_path(&self) -> ShownNotes {
+        let Some(notes) = &self.notes else { return ShownNotes::new() };
         let of_path = |(path, named): (&str, Named)| {
             let Named::File(file) = named else { return None };
             Some((path.to_owned(), Vec::from_iter(notes.of(file)))).filter(|(_, notes)| !notes.is_empty())
         };
-        Some(self.names.paths().filter_map(of_path).collect())
+        self.names.paths().filter_map(of_path).collect()
     }
 
     /// Whether the storage refuses this client.

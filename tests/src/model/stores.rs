@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use csnap_storage::replicated::board::Board;
 use csnap_storage::replicated::protocol::{Change, FileId, Row, split_batch};
+use csnap_storage::replicated::shown_notes;
 use csnap_storage::sim::{AGREED_FILES, SimDisk, SimFile, SimNode, executor};
 use csnap_storage::{Access, Storage};
 use csnap_store::ReplicaId;
@@ -237,8 +238,11 @@ impl Stores {
 /// The first difference.
 pub fn compare(mirror: &SimDisk, replica: &SimDisk, dir: &str) -> Result<(), String> {
     let list = |disk: &SimDisk| {
-        executor::run(disk.storage(SimNode(0)).list(dir))
-            .map(|names| Vec::from_iter(names.into_iter().filter(|name| name != PRIVATE)))
+        executor::run(disk.storage(SimNode(0)).list(dir)).map(|names| {
+            Vec::from_iter(
+                names.into_iter().filter(|name| ![PRIVATE, shown_notes::PATH].contains(&name.as_str())),
+            )
+        })
     };
     let (expected, found) = (list(mirror), list(replica));
     if expected != found {

@@ -149,11 +149,12 @@ fn the_last_replica_gives_up_the_writes_that_no_server_has_recorded() {
     let _running = guest_with_unrecorded_writes(&cluster);
     cluster.crash();
     csnap(&cluster, "store recover n3 --yes");
-    let (replica, to) = (dir(&last), cluster.scratch().join("salvaged"));
+    let (replica, to) = (cluster.scratch().join("copy"), cluster.scratch().join("salvaged"));
+    must("sh", &["-c", r#"mkdir "$1" && cp -a "$0"/* "$1""#, path(&dir(&last)), path(&replica)]);
     cluster.csnap(&["salvage", "--pool", path(&replica), "--to", path(&to)]);
     assert!(std::fs::read(to.join("vm.raw")).unwrap() == expected());
 
-    std::fs::write(replica.join(".replica/notes"), "damaged").unwrap();
+    std::fs::write(replica.join("replica-notes"), "damaged").unwrap();
     let to = cluster.scratch().join("doubtful");
     let salvaged = cluster.run(&["salvage", "--pool", path(&replica), "--to", path(&to)]);
     let said = String::from_utf8_lossy(&[salvaged.stdout, salvaged.stderr].concat()).into_owned();
