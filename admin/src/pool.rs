@@ -52,8 +52,9 @@ pub fn contains(pool: &Path, file: &Path) -> anyhow::Result<bool> {
 
 /// Also true of a copy that has a replica's notes, because a server would not adopt those.
 fn is_replica(path: &Path) -> bool {
-    let signs = [csnap_control::store::PRIVATE, csnap_storage::replicated::shown_notes::PATH];
-    is_directory(path) && signs.iter().any(|name| directory::exists(&path.join(name)))
+    is_directory(path)
+        && (directory::exists(&path.join(csnap_control::store::PRIVATE))
+            || contains(path, &path.join(csnap_storage::replicated::shown_notes::PATH)).unwrap_or(false))
 }
 
 /// Opens the storage at `path` for a new pool. A directory is created, closed to other users.

@@ -154,6 +154,10 @@ fn the_last_replica_gives_up_the_writes_that_no_server_has_recorded() {
     cluster.csnap(&["salvage", "--pool", path(&replica), "--to", path(&to)]);
     assert!(std::fs::read(to.join("vm.raw")).unwrap() == expected());
 
+    // A server on the copy would not adopt the notes.
+    let refusal = Cluster::new(1, Vec::new()).refused(1, &["up", "--nbd", "none", "--pool", path(&replica)]);
+    assert!(refusal.contains("a store's replica"), "{refusal}");
+
     std::fs::write(replica.join("replica-notes"), "damaged").unwrap();
     let to = cluster.scratch().join("doubtful");
     let salvaged = cluster.run(&["salvage", "--pool", path(&replica), "--to", path(&to)]);
