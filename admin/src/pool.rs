@@ -57,10 +57,21 @@ fn is_replica(path: &Path) -> bool {
             || contains(path, &path.join(csnap_storage::replicated::shown_notes::PATH)).unwrap_or(false))
 }
 
+/// For whatever would run a server on `path`.
+pub fn check_is_no_replica(path: &Path) -> anyhow::Result<()> {
+    if is_replica(path) {
+        fail!(
+            Invalid,
+            "this is a store's replica; use its pool as replicated://HOST:PORT, or copy its volumes out with csnap salvage"
+        );
+    }
+    Ok(())
+}
+
 /// Opens the storage at `path` for a new pool. A directory is created, closed to other users.
 pub async fn open_for_creation(path: &Path, shared: bool) -> anyhow::Result<PoolStorage> {
     check_address(path)?;
-    ensure!(!is_replica(path), "this is a store's replica; use its pool as replicated://HOST:PORT");
+    check_is_no_replica(path)?;
     if is_directory(path) {
         directory::create(path).with_context(|| format!("cannot create {}", path.display()))?;
     }

@@ -22,6 +22,7 @@ pub(crate) async fn open_or_create(path: &Path) -> anyhow::Result<String> {
             parent.display()
         );
     }
+    pool::check_is_no_replica(path).with_context(|| format!("pool {}", path.display()))?;
     match pool::open(path).await {
         Ok(pool) if pool.toml.shared => Ok(pool.id().to_string()),
         Ok(_) => fail!(

@@ -157,6 +157,10 @@ fn the_last_replica_gives_up_the_writes_that_no_server_has_recorded() {
     // A server on the copy would not adopt the notes.
     let refusal = Cluster::new(1, Vec::new()).refused(1, &["up", "--nbd", "none", "--pool", path(&replica)]);
     assert!(refusal.contains("a store's replica"), "{refusal}");
+    let out = cluster.scratch().join("ca");
+    let refusal = cluster
+        .refused(1, &["cluster", "init", "--pool", path(&replica), "--out", path(&out), "n1=127.0.0.1"]);
+    assert!(refusal.contains("csnap salvage"), "{refusal}");
 
     std::fs::write(replica.join("replica-notes"), "damaged").unwrap();
     let to = cluster.scratch().join("doubtful");
