@@ -2,7 +2,8 @@
 
 use std::ffi::OsString;
 use std::io::Write;
-use std::path::Path;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -20,7 +21,7 @@ use csnap_lockd::shell::LockdConfig;
 use csnap_nbd_export::shell::Stop;
 use csnap_proto::message::local::{FAILURE_BYTES_MAX, ToAgent};
 use csnap_storage::posix::Backend;
-use csnap_store::shell::StoreConfig;
+use csnap_store::shell::{LockdAddresses, StoreConfig};
 use csnap_transport::Tls;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
@@ -36,6 +37,9 @@ const RUNNER_PAUSE: Duration = Duration::from_secs(2);
 
 /// Between looks whether a scrub is due. The first look comes this long after the agent's start, when the guests have booted.
 const SCRUBBER_PAUSE: Duration = Duration::from_secs(3600);
+
+/// Between two looks at a running store's file.
+const STORE_FILE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Descriptors that every daemon asks for, as far as the hard limit goes: of an exporter, which needs the most, a
 /// connection takes one and each layer of a thin volume two. So many systemd allows a service.
@@ -53,6 +57,7 @@ pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
     let (config, hosts) = begin(daemon)?;
     check_at_start(&config, &daemon.config)?;
     pool::check_address(&config.pool)?;
+    pool::check_is_no_replica(&config.pool).with_context(|| format!("pool {}", config.pool.display()))?;
     let programs = Programs {
         // The server dies with its agent; the exporter does not, but with whoever supervises the agent.
         server: program("server", &daemon.config, Some(std::process::id()), &hosts)?,
@@ -165,8 +170,31 @@ pub(crate) fn store(store: &crate::args::Store) -> anyhow::Result<()> {
     // As for the exporter: the kernel may need this process in order to free memory.
     let _ = rustix::process::configure_io_flusher_behavior(true);
     let config = StoreConfig::parse(&read(&daemon)?.0, &daemon.config)?;
+    let lockds = follow_lockds(daemon.config.clone(), config.lockd.clone())?;
     csnap_host::machine::replica_dir::claim(&daemon.config, &config.dir)?;
-    block_on(async { csnap_store::shell::run(config, Box::pin(ready_until(shutdown()?))).await })
+    block_on(async { csnap_store::shell::run(config, lockds, Box::pin(ready_until(shutdown()?))).await })
+}
+
+/// Follows `lockd` in a store's file, so that a witness comes and goes without a restart. A file with a mistake changes nothing.
+fn follow_lockds(file: PathBuf, first: Vec<SocketAddr>) -> anyhow::Result<LockdAddresses> {
+    let (publish, addresses) = tokio::sync::watch::channel(first);
+    let mut last = String::new();
+    let mut look = move || {
+        let text = csnap_host::machine::config::read(&file)?;
+        if text != last {
+            publish
+                .send_replace(StoreConfig::parse(&Hosts::default().resolve_in(&text, &file)?, &file)?.lockd);
+            last = text;
+        }
+        anyhow::Ok(())
+    };
+    std::thread::Builder::new().name("csnap-config".into()).spawn(move || {
+        loop {
+            std::thread::sleep(STORE_FILE_PAUSE);
+            let _ = look();
+        }
+    })?;
+    Ok(addresses)
 }
 
 /// `csnap host`

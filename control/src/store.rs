@@ -120,6 +120,8 @@ pub enum Order {
     DataBytes,
     /// A store that does not know this order closes the connection.
     Upkeep,
+    /// Likewise.
+    Vitals,
 }
 
 /// To an [`Order`].
@@ -142,6 +144,66 @@ pub enum Response {
     /// The size of the regions in which the replica has data.
     DataBytes(u64),
     Upkeep(Upkeep),
+    Vitals(Vitals),
+}
+
+/// What only a store itself knows of its disk and of the witness.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "see their types")]
+pub struct Vitals {
+    pub tiebreak: Tiebreak,
+    pub disk: DiskLatency,
+}
+
+/// Whether lockd would let one of two replicas go on without the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Tiebreak {
+    /// The group has no witness, or needs none.
+    Off,
+    /// From the leader: either replica can go on alone.
+    Ready,
+    /// The leader does not know that yet, or this replica does not lead.
+    NotReady,
+    /// This replica has missed writes, so it cannot go on alone.
+    Behind,
+    /// It would go on alone, but lockd does not know it to be complete.
+    NoClaim,
+    /// It would go on alone, but lockd does not answer.
+    NoLockd,
+}
+
+/// The writes to a replica's journal, and the time that they took.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "as they say")]
+pub struct DiskLatency {
+    /// Since the store started.
+    pub writes: u64,
+    pub micros: u64,
+    /// In the last 15 to 30 s.
+    pub recent_writes: u64,
+    pub recent_micros: u64,
+    /// Those of them that took [`Self::SLOW_MICROS`] or longer.
+    pub recent_slow_writes: u64,
+    /// The age of the write in flight.
+    pub waiting_micros: u64,
+}
+
+impl DiskLatency {
+    /// Two turns of a slow spindle, and a seek.
+    pub const SLOW_MICROS: u64 = 30_000;
+
+    /// Unlike the mean, this ignores a single stall.
+    #[must_use]
+    pub fn is_mostly_slow(&self) -> bool {
+        self.recent_slow_writes >= 10 && 2 * self.recent_slow_writes > self.recent_writes
+    }
+
+    /// The recent mean, or the age of a write that has hung for a second. `None` for an idle disk.
+    #[must_use]
+    pub fn mean_micros(&self) -> Option<u64> {
+        let hung = Some(self.waiting_micros).filter(|micros| *micros >= 1_000_000);
+        self.recent_micros.checked_div(self.recent_writes).max(hung)
+    }
 }
 
 /// How near a store is to its limits, and how its own scrubs go.

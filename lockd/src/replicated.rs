@@ -108,6 +108,13 @@ impl Replicated {
         self
     }
 
+    /// The same, leading only while no other lockd can.
+    #[must_use]
+    pub fn with_witness(mut self, is_witness: bool) -> Self {
+        self.replica.set_witness(is_witness);
+        self
+    }
+
     /// What a new group begins with.
     #[must_use]
     pub fn first_state() -> Vec<u8> {

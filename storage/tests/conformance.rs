@@ -464,6 +464,7 @@ mod on {
                     runtime()
                         .block_on(csnap_store::shell::run(
                             config,
+                            tokio::sync::watch::channel(Vec::new()).1,
                             Box::pin(async move { _ = stopped.changed().await }),
                         ))
                         .unwrap()

@@ -11,8 +11,8 @@ use crate::ReplicaId;
 pub use crate::core::RaftMessage;
 use crate::state::{Leaders, Mark, Recovery, Runs};
 pub use csnap_control::store::{
-    Condition, EntryState, JournalRow, MemberView, OF_ANOTHER_POOL, Order, Piece, Replica, Response, Resync,
-    Role, Upkeep, View,
+    Condition, DiskLatency, EntryState, JournalRow, MemberView, OF_ANOTHER_POOL, Order, Piece, Replica,
+    Response, Resync, Role, Tiebreak, Upkeep, View, Vitals,
 };
 
 /// No honest index or term gets here, so sums of them do not overflow.
@@ -55,7 +55,7 @@ pub enum Body {
     },
     /// Four times a second, to every other store.
     Status(Box<Report>, Box<Evidence>),
-    /// An encoded state, followed by its notes. A store of version 3 would ignore those, and so must not understand this.
+    /// An encoded state, followed by its extension. A store of version 3 would ignore those, and so must not understand this.
     NotedState(Bytes),
 }
 

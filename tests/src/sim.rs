@@ -82,6 +82,8 @@ pub enum Ask {
     Change(Change),
     /// The command line gives a store an order.
     Order(csnap_store::message::Order),
+    /// A store's session changes a key behind the store's back.
+    Key(csnap_proto::message::lock::KeyOp),
     /// A store gets SIGTERM.
     Stop,
 }

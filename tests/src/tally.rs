@@ -94,6 +94,13 @@ pub const STATES_OF_STORES: &[&str] = &[
     "a pool was recovered from one replica",
 ];
 
+/// The same for two replicas with a witness.
+pub const STATES_OF_WITNESS: &[&str] = &[
+    "a replica went on without its partner",
+    "the witness knew both replicas",
+    "a server failed, and the other went on",
+];
+
 /// The same of whole clusters on stores.
 pub const STATES_OF_REPLICATED_CLUSTERS: &[&str] =
     &["a fenced process went on", "a replica's file was read directly"];
@@ -113,9 +120,9 @@ impl Tally {
     /// A named state was reached.
     ///
     /// # Panics
-    /// If it is not one of [`STATES`] or [`STATES_OF_STORES`].
+    /// If none of this module's lists has it.
     pub fn reached(&mut self, state: &'static str) {
-        let lists = [STATES, STATES_OF_STORES, STATES_OF_REPLICATED_CLUSTERS];
+        let lists = [STATES, STATES_OF_STORES, STATES_OF_WITNESS, STATES_OF_REPLICATED_CLUSTERS];
         assert!(lists.iter().any(|list| list.contains(&state)), "{state:?} is not listed");
         *self.states.entry(state).or_default() += 1;
     }

@@ -27,6 +27,10 @@ pub struct StoreConfig {
     /// Size of the journal, 64M to 64G. A replica that misses more writes than this is resynced from the index of changed regions.
     #[serde(default = "default_journal_bytes", deserialize_with = "quantity::bytes")]
     pub journal_bytes: u64,
+    /// List of the lockds' `HOST:PORT` addresses. With it, either of two replicas can go on without the other, if it reaches a majority
+    /// of the lockds. Use the same value on every replica. A running store follows changes of this key.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lockd: Vec<SocketAddr>,
     /// Table of `NODE = "HOST:PORT"`, the address that each replica listens on. For a new pool, list the same replicas on each. To join
     /// a pool, list this replica and the existing ones, and run `csnap store add`.
     pub replicas: BTreeMap<Name, SocketAddr>,
@@ -61,6 +65,7 @@ impl StoreConfig {
             dir,
             quorum: Quorum::Majority,
             journal_bytes: default_journal_bytes(),
+            lockd: Vec::new(),
             replicas,
             tls: None,
         }
@@ -102,6 +107,7 @@ impl StoreConfig {
         ];
         rules.into_iter().try_for_each(|(holds, rule)| holds.then_some(()).ok_or(rule))?;
         self.tls.as_ref().map_or(Ok(()), |tls| tls.check("tls"))?;
+        check_listen((self.tls.as_ref(), "tls"), "lockd", self.lockd.iter().copied())?;
         check_listen((self.tls.as_ref(), "tls"), "replicas", addresses)
     }
 

@@ -1,6 +1,7 @@
 //! One replica's decisions.
 
 mod confirm;
+mod lead;
 mod pump;
 mod time;
 
@@ -11,6 +12,7 @@ use csnap_proto::Time;
 use raft::{Config, Progress, ProgressState, RawNode, StateRole};
 
 use self::confirm::Confirming;
+use self::lead::{Lead, WITNESS_PATIENCE};
 use super::disk::Saved;
 use super::message::{Body, Content, Image, PeerMessage, conf_change};
 use super::mirror::Mirror;
@@ -176,6 +178,7 @@ pub struct Replica {
     /// When each other member said something last.
     heard: BTreeMap<ReplicaId, Time>,
     confirming: Confirming,
+    lead: Lead,
 }
 
 impl Replica {
@@ -190,7 +193,7 @@ impl Replica {
             id: id.0,
             election_tick: config.timing.election_ticks_min,
             min_election_tick: config.timing.election_ticks_min,
-            max_election_tick: config.timing.election_ticks_max + 1,
+            max_election_tick: config.timing.election_ticks_max * WITNESS_PATIENCE + 1,
             heartbeat_tick: config.timing.heartbeat_ticks,
             applied,
             max_size_per_msg: APPEND_BYTES_MAX,
@@ -228,6 +231,7 @@ impl Replica {
             sent_states: BTreeMap::new(),
             heard: BTreeMap::new(),
             confirming: Confirming::default(),
+            lead: Lead::default(),
         };
         replica.draw_wait();
         replica
@@ -372,6 +376,9 @@ impl Replica {
         if early || guard::refuse(&self.raw, self.id, &message).is_some() {
             return;
         }
+        if message.body == Body::TakeOver {
+            self.lead.handed_term = self.term() + 1;
+        }
         // Whoever knows this disk by its id was told so by it, or by who runs the group.
         self.raw.mut_store().cluster = Some(message.cluster);
         // An error says that the sender is no member (any more): its message is as good as lost.
@@ -383,7 +390,7 @@ impl Replica {
         match (self.established, voter) {
             (None, _) => out.push(Output::Refused("this replica is not the leader")),
             (Some(_), false) => out.push(Output::Refused("that replica is not a voter")),
-            (Some(_), true) => self.raw.transfer_leader(to.0),
+            (Some(_), true) => self.hand_over(to, "an operator or the authority has moved the lead"),
         }
     }
 

@@ -38,6 +38,9 @@ pub struct LockdConfig {
     /// hosts with fast disks. Use the same value on every replica.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fast_elections: bool,
+    /// Lead only while no other replica can. For a machine that is small or far away.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
     /// Absolute path of an additional unix socket, which only root and lockd's user can use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_unix: Option<PathBuf>,
@@ -58,6 +61,7 @@ impl LockdConfig {
             peer_listen: None,
             peers: Vec::new(),
             fast_elections: false,
+            witness: false,
             listen_unix: None,
             tls: None,
         }

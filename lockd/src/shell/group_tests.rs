@@ -33,6 +33,7 @@ impl Group {
             peer_listen: Some(peers[n]),
             peers: peers.clone(),
             fast_elections: false,
+            witness: false,
             listen_unix: None,
             tls: None,
         };

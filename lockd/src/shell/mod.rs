@@ -392,8 +392,12 @@ impl Daemon {
                         self.door.complain(connection.peer(), &denied.to_string());
                     }
                 }
-                Output::Leads { term } => info!("leads the group in term {term}"),
-                Output::Follows => info!("leads the group no more"),
+                Output::Leads { term } => {
+                    info!("leads the group in term {term}, because {}", self.core.replica().why_it_leads())
+                }
+                Output::Follows => {
+                    info!("leads the group no more, because {}", self.core.replica().why_it_follows())
+                }
                 Output::Peer(message) => {
                     self.peers.send(&message);
                 }

@@ -120,7 +120,8 @@ impl Daemon {
         let forming = forming.map(|own| (Forming::new(own, saved.id, &config.peers), saved.clone()));
         let heard = Heard { id: saved.id, cluster: saved.base.cluster };
         let core = Replicated::new(now(), replica_config, config.node.clone(), std::process::id(), saved)
-            .with_context(|| format!("lockd in {dir}"))?;
+            .with_context(|| format!("lockd in {dir}"))?
+            .with_witness(config.witness);
         let hello = Hello { heard, founders: founders_checksum(&config.peers) };
         let presence = RefCell::new(core.presence().clone());
         let own = Rc::new(Introduction { hello: Cell::new(hello), presence });

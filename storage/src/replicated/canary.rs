@@ -58,6 +58,12 @@ pub enum Flaw {
     IgnoreStamp,
     /// Read the replica's files without their checksums.
     SkipChecksums,
+    /// Go on without the other replica although lockd's key does not name this one.
+    SwapWhenStale,
+    /// The same although lockd has no key.
+    SwapWithoutKey,
+    /// Name both replicas in lockd's key before the one that was away votes again.
+    ClaimBothEarly,
 }
 
 thread_local! {

@@ -4,6 +4,7 @@ use core::net::SocketAddr;
 use std::collections::BTreeMap;
 
 use csnap_proto::Name;
+use csnap_proto::message::lock::{KeyOp, KeyReply};
 use csnap_storage::replicated::protocol::{Reply, Request, SessionId};
 
 use crate::disk::{Done, Job, Sizes};
@@ -21,6 +22,8 @@ pub struct Settings {
     pub replicas: BTreeMap<Name, SocketAddr>,
     /// Raised to a majority, and cut to the number of voters.
     pub quorum: usize,
+    /// Whether the shell can ask lockd.
+    pub has_witness: bool,
     pub sizes: Sizes,
     /// For reports.
     pub pid: u32,
@@ -55,6 +58,11 @@ pub enum Input {
     /// Messages to this address were lost.
     Unreachable(SocketAddr),
     Done(Done),
+    /// The answer to an [`Output::Lockd`], or `None` if there will be none.
+    Lockd {
+        id: u64,
+        reply: Option<KeyReply>,
+    },
     /// Hands the lead over, and leaves the directory as an ordinary pool.
     Stop,
 }
@@ -74,6 +82,11 @@ pub enum Output {
     Send {
         to: SocketAddr,
         envelope: Envelope,
+    },
+    /// A request about the witness's key. It replaces any that is unanswered.
+    Lockd {
+        id: u64,
+        op: KeyOp,
     },
     /// Jobs run at the same time, and each ends in an [`Input::Done`].
     Start(Job),

@@ -11,7 +11,7 @@
 //! | `serving` | clients, reads, operators' orders |
 //! | `repair` | resyncs, block repairs, the monthly scrub |
 //! | `applying` | the overlay, changes to the data files, checkpoints |
-//! | `consensus` | Raft, the journal, the members and their reports, free space |
+//! | `consensus` | Raft, the journal, the members and their reports, the witness, free space |
 //! | `turn` | the state, the settings, the time, the outputs |
 //!
 //! A part never calls upwards. It returns a value, and this file passes the value on.
@@ -38,7 +38,7 @@ use self::turn::{Life, Turn};
 use crate::ReplicaId;
 use crate::canary::Flaw;
 use crate::disk::{DiskError, Done, Job, Recovered};
-use crate::message::{Body, Condition, Entry, Envelope, Evidence, Report, View};
+use crate::message::{Body, Condition, Entry, Envelope, Evidence, Report, Tiebreak, View};
 use crate::state::{Command, State};
 
 /// A store that has neither written nor scrubbed for this long is idle.
@@ -109,6 +109,7 @@ impl Store {
             Input::Unreachable(address) => lower.consensus.on_unreachable(&lower.turn, address),
             Input::Done(_) if lower.turn.failure().is_some() => {}
             Input::Done(done) => self.on_done(done),
+            Input::Lockd { id, reply } => lower.consensus.on_lockd(&mut lower.turn, id, reply),
             Input::Stop => self.on_stop(),
         }
         self.serving.pass_scrub_result(&mut self.lower.turn, &mut self.repair);
@@ -179,6 +180,17 @@ impl Store {
         self.serving.view(&self.lower, &self.repair)
     }
 
+    /// Whether this replica could go on without the other of two.
+    #[must_use]
+    pub fn tiebreak(&self) -> Tiebreak {
+        self.lower.consensus.tiebreak(&self.lower.turn)
+    }
+
+    /// Changes [`Settings::has_witness`].
+    pub fn set_witness(&mut self, has_witness: bool) {
+        self.lower.turn.set_witness(has_witness);
+    }
+
     /// Sets [whether the disk is overfilled](crate::disk::Disk::is_overfilled). Call it at the start, and before each measurement's result.
     pub fn set_overfilled(&mut self, is_overfilled: bool) {
         self.lower.consensus.gauge_mut().set_overfilled(is_overfilled);
@@ -240,7 +252,12 @@ impl Store {
                 TICK.as_millis() * u128::from(HUNG_TICKS) / 1000
             ));
         }
-        if self.lower.turn.takes_part() && !is_listening_first(&self.lower.turn) {
+        if self.lower.turn.takes_part() {
+            self.lower.consensus.look_after_witness(&mut self.lower.turn);
+        }
+        let waits = is_listening_first(&self.lower.turn)
+            || self.lower.consensus.waits_for_clearance(&self.lower.turn);
+        if self.lower.turn.takes_part() && !waits {
             let awaited = self.serving.entry_awaited_by_clients(&self.lower);
             let holds_up_resync = self.repair.would_hold_up_resync(&self.lower.turn, &self.lower.consensus);
             self.lower.consensus.tick(&mut self.lower.turn, awaited, holds_up_resync);
@@ -252,7 +269,7 @@ impl Store {
         if matches!(self.lower.turn.life(), Life::Parting { until } if self.lower.turn.ticks() >= until) {
             self.lower.turn.set_life(Life::Closing);
             self.has_undecided_changes = self.lower.consensus.may_have_answered_more(&self.lower.turn);
-            self.step_down();
+            self.step_down("its store stops");
         }
     }
 
@@ -329,7 +346,7 @@ impl Store {
             self.lower.turn.output(Output::Stopped);
         } else if self.lower.turn.life() == Life::Running {
             self.lower.turn.set_life(Life::Parting { until: self.lower.turn.ticks() + REPORT_TICKS });
-            self.lower.consensus.hand_over(&self.lower.turn);
+            self.lower.consensus.hand_over(&self.lower.turn, "its store stops");
         }
     }
 
@@ -356,7 +373,7 @@ impl Store {
         if self.lower.turn.failure().is_none() {
             self.lower.turn.set_failure(why.clone());
             self.repair.cancel_resync(&mut self.lower.turn);
-            self.step_down();
+            self.step_down("its disk has failed");
             self.lower.turn.output(Output::Failed(why));
             if self.lower.turn.life() != Life::Running {
                 self.lower.turn.output(Output::Stopped);
@@ -444,6 +461,7 @@ impl Store {
                 }
                 self.serving.on_group_changed(&mut self.lower.turn, &change, outcome);
             }
+            Some(Command::Mark) => self.lower.turn.state_mut().mark(),
             None => {}
         }
         #[cfg(feature = "canary")]
@@ -511,8 +529,8 @@ impl Store {
         self.lower.consensus.report(&mut self.lower.turn, &status);
     }
 
-    fn step_down(&mut self) {
-        self.lower.consensus.step_down(&mut self.lower.turn);
+    fn step_down(&mut self, why: &'static str) {
+        self.lower.consensus.step_down(&mut self.lower.turn, why);
         self.serving.redirect_clients(&mut self.lower.turn, &mut self.lower.consensus);
     }
 }

@@ -13,16 +13,16 @@ use super::journal::Hard;
 use super::written::{Written, WrittenDelta};
 use super::{DiskError, Result, if_found, migrate, open_or_create, private, sync_dir};
 use crate::ReplicaId;
-use crate::state::{Local, Notes, PRIVATE, State, StateDelta};
+use crate::state::{Local, PRIVATE, State, StateDelta};
 
 pub(super) const FILE: &str = "checkpoint";
 const DELTAS: &str = "deltas";
 
 const MAGIC: &[u8; 11] = b"csnap-store";
-/// Format 4 is format 3 with the notes at the end of the checkpoint and of each delta. A replica keeps format 3, which the last release
+/// Format 4 is format 3 with the [extension](State::encode_extension) at the end of the checkpoint and of each delta. A replica keeps format 3, which the last release
 /// can open, until it gets an entry that this release has introduced.
 const FORMAT: u8 = 3;
-const FORMAT_WITH_NOTES: u8 = 4;
+const FORMAT_EXTENDED: u8 = 4;
 pub(super) const DAMAGED: DiskError = DiskError::Damaged("the checkpoint");
 
 /// The journal up to some entry, without the entries' commands.
@@ -58,21 +58,21 @@ pub struct Head {
 pub struct Encoded {
     pub(super) is_delta: bool,
     core: Bytes,
-    notes: Option<Bytes>,
+    extension: Option<Bytes>,
 }
 
 impl Encoded {
     fn new(is_delta: bool, core: Bytes, state: &State) -> Self {
-        Self { is_delta, core, notes: state.notes.as_ref().map(crate::encode) }
+        Self { is_delta, core, extension: state.encode_extension() }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.core.len() + self.notes.as_ref().map_or(0, Bytes::len)
+        self.core.len() + self.extension.as_ref().map_or(0, Bytes::len)
     }
 
     /// The body, with the disk's part.
     pub(super) fn body(&self, of_disk: &[u8]) -> Vec<u8> {
-        [&self.core[..], of_disk, self.notes.as_deref().unwrap_or_default()].concat()
+        [&self.core[..], of_disk, self.extension.as_deref().unwrap_or_default()].concat()
     }
 }
 
@@ -143,28 +143,28 @@ fn decode(bytes: &[u8], deltas: &[u8]) -> Result<Stored> {
     let sum = u32::from_le_bytes(*sum);
     match *format {
         ..FORMAT => migrate::decode(*format, sum, body),
-        FORMAT | FORMAT_WITH_NOTES if sum == sum_of(*format, body) => {
+        FORMAT | FORMAT_EXTENDED if sum == sum_of(*format, body) => {
             decode_with_deltas(body, sum, deltas).map_err(|_| DAMAGED)
         }
-        newer if newer > FORMAT_WITH_NOTES && sum == sum_of(newer, body) => Err(DiskError::Newer),
+        newer if newer > FORMAT_EXTENDED && sum == sum_of(newer, body) => Err(DiskError::Newer),
         _ => Err(DAMAGED),
     }
 }
 
 fn decode_with_deltas(body: &[u8], sum: u32, deltas: &[u8]) -> postcard::Result<Stored> {
-    let ((mut checkpoint, local, scrub, unfinished, mut serial, mut written), mut notes) =
+    let ((mut checkpoint, local, scrub, unfinished, mut serial, mut written), mut extension) =
         postcard::take_from_bytes::<(Checkpoint, _, _, _, u64, Written)>(body)?;
     checkpoint.state.local = Local { scrub, unfinished, ..local };
     let (mut tail, mut last) = (Tail { offset: 0, sum }, None);
     while let Some(body) = tail.body_in(deltas) {
         let ((head, of_state, of_written), rest) =
             postcard::take_from_bytes::<(Head, StateDelta, WrittenDelta)>(body)?;
-        (checkpoint.head, notes) = (head, rest);
+        (checkpoint.head, extension) = (head, rest);
         checkpoint.state.apply_delta(of_state);
         written.apply_delta(of_written);
         (last, tail, serial) = (Some((tail, body)), tail.after(body), serial.saturating_add(1));
     }
-    checkpoint.state.notes = Notes::decode_rest(notes)?;
+    checkpoint.state.decode_extension(extension)?;
     let last = last.map(|(tail, body)| (tail, Bytes::copy_from_slice(body)));
     Ok(Stored { checkpoint, main: Some((serial, written)), last })
 }
@@ -220,7 +220,7 @@ pub(super) async fn write(
     written: &[u8],
 ) -> Result<Tail> {
     let body = of_core.body(&[&crate::encode(&serial)[..], written].concat());
-    let format = if of_core.notes.is_some() { FORMAT_WITH_NOTES } else { FORMAT };
+    let format = if of_core.extension.is_some() { FORMAT_EXTENDED } else { FORMAT };
     let sum = sum_of(format, &body);
     let bytes = [&MAGIC[..], &[format], &sum.to_le_bytes(), &body].concat();
     let new = private("checkpoint.new");

@@ -2,6 +2,8 @@
 
 mod config;
 mod incoming;
+mod latency;
+mod lockd;
 mod peers;
 mod recover;
 
@@ -24,18 +26,20 @@ use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::FuturesUnordered;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpListener;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{Instant, sleep_until};
 use tracing::{error, info};
 
 pub use self::config::{Quorum, StoreConfig};
 use self::incoming::{Connection, Event};
+use self::latency::Latency;
+pub use self::lockd::LockdAddresses;
 use self::peers::Peers;
 pub use self::recover::Recovery;
 use crate::core::{ConnId, Input, Output, Settings, Store, TICK, Ticker};
-use crate::disk::{Disk, DiskError, Done};
-use crate::message::{Condition, Order, Response};
+use crate::disk::{Disk, DiskError, Done, Job};
+use crate::message::{Condition, Order, Response, Vitals};
 
 /// After its disk has failed, a store tries it again this often.
 const REOPEN_EVERY: Duration = Duration::from_secs(5);
@@ -62,12 +66,17 @@ type Loan = (ConnId, Reply, Option<[PosixFile; 2]>);
 #[must_use]
 pub fn run(
     config: StoreConfig,
+    lockds: LockdAddresses,
     shutdown: LocalBoxFuture<'static, ()>,
 ) -> LocalBoxFuture<'static, anyhow::Result<()>> {
-    Box::pin(run_until(config, shutdown))
+    Box::pin(run_until(config, lockds, shutdown))
 }
 
-async fn run_until(config: StoreConfig, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
+async fn run_until(
+    config: StoreConfig,
+    lockds: LockdAddresses,
+    shutdown: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
     let tls = config.tls.as_ref().map(Tls::load).transpose().map_err(anyhow::Error::msg)?;
     if let Some(own) = tls.as_ref().map(|tls| tls.own().caller) {
         ensure!(
@@ -92,6 +101,8 @@ async fn run_until(config: StoreConfig, shutdown: impl Future<Output = ()>) -> a
         info!("the store of {} listens on {address}, at entry {}", config.node, store.state().index);
         let (events, queue) = mpsc::channel(EVENTS_MAX);
         spawn_local(incoming::accept(listener, tls.clone(), Rc::clone(&board), events.clone()));
+        let (to_lockd, requests) = watch::channel(None);
+        spawn_local(lockd::carry(config.node.clone(), tls.clone(), lockds.clone(), requests, events.clone()));
         let (connections, jobs, peers) = (BTreeMap::new(), FuturesUnordered::new(), Peers::new(tls, events));
         let (board, lending) = (Arc::clone(&board.board), FuturesUnordered::new());
         disk.use_board(Arc::clone(&board));
@@ -105,6 +116,9 @@ async fn run_until(config: StoreConfig, shutdown: impl Future<Output = ()>) -> a
             announced: None,
             board,
             lending,
+            lockds,
+            to_lockd,
+            latency: Latency::new(Instant::now()),
         };
         // As a task, it follows a connection's task at once. The runtime would first poll for I/O again.
         let (stop, stopped) = oneshot::channel::<()>();
@@ -159,6 +173,7 @@ async fn open(config: &StoreConfig, free_bytes_min: u64) -> anyhow::Result<Opene
             address: config.address(),
             replicas: config.replicas.clone(),
             quorum: config.quorum(),
+            has_witness: !config.lockd.is_empty(),
             sizes: crate::shell::config::sizes(config),
             pid: std::process::id(),
             dir: config.dir.display().to_string(),
@@ -190,6 +205,9 @@ struct Daemon {
     board: Arc<Board>,
     /// The replies with permits, while their files are being opened.
     lending: FuturesUnordered<LocalBoxFuture<'static, Loan>>,
+    lockds: LockdAddresses,
+    to_lockd: watch::Sender<lockd::Request>,
+    latency: Latency,
 }
 
 impl Daemon {
@@ -246,11 +264,15 @@ impl Daemon {
 
     fn tick(&mut self) {
         self.announce_members();
+        self.store.set_witness(!self.lockds.borrow().is_empty());
         self.store.set_time(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
         self.store.take_in(Input::Tick);
     }
 
     fn on_done(&mut self, done: Done) {
+        if matches!(done, Done::Appended) {
+            self.latency.end(Instant::now());
+        }
         if let Some(disk) = &self.disk {
             tell_space(disk, &mut self.store);
         }
@@ -277,6 +299,11 @@ impl Daemon {
             {
                 let response = Response::DataBytes(disk.data_bytes());
                 self.connections.entry(conn).and_modify(|connection| connection.push(None, &response));
+            }
+            Event::Input(Input::Order { conn, order: Order::Vitals }, _) => {
+                let vitals =
+                    Vitals { tiebreak: self.store.tiebreak(), disk: self.latency.read(Instant::now()) };
+                self.connections.entry(conn).and_modify(|it| it.push(None, &Response::Vitals(vitals)));
             }
             Event::Input(Input::Peer(envelope), _) => {
                 self.peers.on_message(&envelope);
@@ -338,8 +365,12 @@ impl Daemon {
                     _ = self.connections.entry(conn).and_modify(|connection| connection.push(None, &response))
                 }
                 Output::Send { to, envelope } => self.peers.push(to, envelope),
+                Output::Lockd { id, op } => drop(self.to_lockd.send_replace(Some((id, op)))),
                 Output::Start(job) => {
                     let Some(disk) = self.disk.clone() else { continue };
+                    if matches!(job, Job::Append { .. }) {
+                        self.latency.begin(Instant::now());
+                    }
                     let cached = self.store.file_to_evict(&job);
                     let perform = async move {
                         if let Some(file) = cached {
@@ -354,6 +385,7 @@ impl Daemon {
                 Output::Failed(why) => {
                     error!("this replica leaves the quorum, and opens its directory again: {why}");
                     self.disk = None;
+                    self.latency.abandon();
                 }
                 Output::Stopped => return false,
                 #[cfg(feature = "canary")]

@@ -27,7 +27,7 @@ pub(crate) struct StateDelta {
 impl State {
     /// The changes since the last call, at which the local knowledge was `saved`. The first call only begins the tracking.
     pub(crate) fn take_delta(&mut self, saved: &Local) -> StateDelta {
-        let Self { group, index, term, members, names, sessions, changed, local, notes: _ } = self;
+        let Self { group, index, term, members, names, sessions, changed, local, notes: _, era: _ } = self;
         let (Names { paths, files }, Changed { since, ranges }) = (names, changed);
         StateDelta {
             numbers: [*group, *index, *term, *since],

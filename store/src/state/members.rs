@@ -40,6 +40,10 @@ pub enum GroupChange {
     Remove {
         node: Name,
     },
+    /// Only a group with a witness uses this, because release 0.4 cannot read it.
+    Demote {
+        id: ReplicaId,
+    },
 }
 
 /// See the module.
@@ -98,6 +102,9 @@ impl Members {
             }
             GroupChange::Promote { id } => {
                 after.0.values_mut().for_each(|member| member.is_voter |= member.id == Some(*id));
+            }
+            GroupChange::Demote { id } => {
+                after.0.values_mut().for_each(|member| member.is_voter &= member.id != Some(*id));
             }
             GroupChange::Remove { node } => _ = after.0.remove(node).ok_or_else(|| unknown(node))?,
         }

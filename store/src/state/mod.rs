@@ -47,6 +47,8 @@ pub enum Command {
     },
     /// From the leader or an operator.
     Group(GroupChange),
+    /// From a leader with a witness. Once it is agreed, the voters of that time have everything before it.
+    Mark,
 }
 
 impl Command {
@@ -144,6 +146,10 @@ pub struct State {
     /// `None` until the first entry that a store of version 3 cannot read. Until then, such a store can open the checkpoint too.
     #[serde(skip)]
     pub(crate) notes: Option<Notes>,
+    /// The entry from which the witness's claims count: the last change of the voters, except that from one to two. `None` until the
+    /// first [`Command::Mark`].
+    #[serde(skip)]
+    pub(crate) era: Option<u64>,
     /// Never sent with the rest.
     #[serde(skip)]
     pub(crate) local: Local,
@@ -199,11 +205,41 @@ impl State {
                 return self.apply(session, number, answered, change).effects;
             }
             Some(Command::Group(change)) if let Ok(members) = self.members.changed(&change) => {
-                self.members = members
+                self.set_members(members);
             }
+            Some(Command::Mark) => self.mark(),
             _ => {}
         }
         Effects::new()
+    }
+
+    /// Returns the former members. A sole voter has every agreed entry, so its claim stays true when a second one joins.
+    pub(crate) fn set_members(&mut self, members: Members) -> Members {
+        let has_sole_voter = self.members.voters().count() == 1;
+        if !has_sole_voter && !members.voters().eq(self.members.voters()) {
+            self.era = self.era.map(|_| self.index);
+        }
+        std::mem::replace(&mut self.members, members)
+    }
+
+    pub(crate) fn mark(&mut self) {
+        self.notes.get_or_insert_default();
+        self.era.get_or_insert(self.index);
+    }
+
+    /// What version 3 lacks, which follows everything else in a checkpoint or a message: the notes, and then the era if there is one.
+    pub(crate) fn encode_extension(&self) -> Option<Bytes> {
+        let era = self.era.as_ref().map(crate::encode).unwrap_or_default();
+        Some([crate::encode(self.notes.as_ref()?), era].concat().into())
+    }
+
+    pub(crate) fn decode_extension(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        if !bytes.is_empty() {
+            let (notes, era) = postcard::take_from_bytes(bytes)?;
+            self.notes = Some(notes);
+            self.era = (!era.is_empty()).then(|| postcard::from_bytes(era)).transpose()?;
+        }
+        Ok(())
     }
 
     pub(crate) fn notes_by_path(&self) -> ShownNotes {

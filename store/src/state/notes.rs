@@ -21,11 +21,6 @@ fn all_of(file: FileId) -> RangeInclusive<Note> {
 }
 
 impl Notes {
-    /// Notes are encoded after everything that version 3 has, if at all.
-    pub(crate) fn decode_rest(rest: &[u8]) -> postcard::Result<Option<Self>> {
-        (!rest.is_empty()).then(|| postcard::from_bytes(rest)).transpose()
-    }
-
     /// Returns whether there was room.
     pub(super) fn add(&mut self, file: FileId, bytes: Range<u64>) -> bool {
         if self.0.len() >= NOTES_MAX {

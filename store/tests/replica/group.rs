@@ -41,6 +41,7 @@ pub(crate) fn open(disk: &SimDisk, seat: u16, count: u16) -> Result<(Disk<SimSto
         address: address_of(seat),
         replicas: (0..count).map(|seat| (name(seat), address_of(seat))).collect(),
         quorum: QUORUM.get(),
+        has_witness: false,
         sizes,
         pid: 1,
         dir: String::new(),

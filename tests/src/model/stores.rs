@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use csnap_proto::message::lock::{KeyOp, KeyReply, LockOp};
 use csnap_storage::replicated::board::Board;
 use csnap_storage::replicated::protocol::{Change, FileId, Row, split_batch};
 use csnap_storage::replicated::shown_notes;
@@ -40,6 +41,8 @@ pub(crate) struct Backup {
     pub(crate) id: ReplicaId,
     /// How far the replica had come.
     pub(crate) mark: (u64, u64),
+    /// How many values the witness's key had had.
+    pub(crate) claims: usize,
 }
 
 /// See the module.
@@ -76,6 +79,13 @@ pub struct Stores {
     pub(crate) backups: BTreeMap<usize, Backup>,
     /// The board of the store that last ran in each seat.
     pub(crate) boards: BTreeMap<usize, Arc<Board>>,
+    /// The witness's key, and each value that it has had.
+    pub(crate) claims: Vec<(String, Vec<u8>)>,
+    /// The version of the last value, and the time at which a fault last changed the key.
+    pub(crate) key_version: Option<csnap_proto::Revision>,
+    pub(crate) key_changed_at: u64,
+    /// The seats that have asked to go on alone since the key last named both replicas. Each may have the only copy of some writes.
+    pub(crate) alone: BTreeSet<usize>,
     pub(crate) tenancy: Tenancy,
     /// Processes that the stores refuse, and that run on.
     pub(crate) fenced: BTreeSet<crate::sim::ProcId>,
@@ -92,6 +102,18 @@ impl Stores {
     /// Whether that is so for an entry that changes this path.
     pub(crate) fn is_mirror_ahead_at(&self, path: &str) -> bool {
         self.is_mirror_ahead() && self.changed_by.get(path).is_some_and(|index| *index > self.known_to_leader)
+    }
+
+    pub(crate) fn on_key(&mut self, op: &LockOp, reply: &KeyReply) {
+        if let (LockOp::Key(KeyOp::Put { key, value, .. }), KeyReply::Done { version }) = (op, reply) {
+            self.key_version = self.key_version.max(Some(*version));
+            self.claims.push((key.clone(), value.clone()));
+        }
+    }
+
+    pub(crate) fn on_swap(&mut self, seat: usize) {
+        self.alone.insert(seat);
+        self.is_overwhelmed |= self.damaged.contains_key(&seat);
     }
 
     pub(crate) fn on_damage(&mut self, seat: usize, id: ReplicaId) {

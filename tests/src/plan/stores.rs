@@ -33,6 +33,10 @@ pub enum StoreFault {
     /// The next step of a replacement.
     Members,
     Scrub,
+    /// lockd loses the witness's key, as when it begins anew.
+    LoseKey,
+    /// The key gets an earlier value, as when the lockds' directories are restored.
+    RestoreKey,
 }
 
 impl StoreFault {
@@ -71,6 +75,8 @@ impl StoreFault {
             Self::Restore => "store restored from an older copy",
             Self::LoseHost => "store lost for long",
             Self::Members => "stores' members changed",
+            Self::LoseKey => "witness's key lost",
+            Self::RestoreKey => "witness's key restored",
             Self::Scrub => "store scrubbed",
             Self::Move => "stores' leadership moved",
         }
@@ -93,13 +99,15 @@ pub struct Stores {
     pub tenants: Vec<HostId>,
     /// Otherwise the clients are as in version 2 of the protocol.
     pub has_local_reads: bool,
+    /// Two replicas found the group, and the stores ask the lockds.
+    pub has_witness: bool,
 }
 
 impl Stores {
-    /// The seats that found the group. They are an odd number; a further seat is a spare.
+    /// The seats that found the group. They are an odd number unless there is a witness; a further seat is a spare.
     #[must_use]
     pub fn founders(&self) -> usize {
-        self.hosts.len().saturating_sub(1) | 1
+        if self.has_witness { 2 } else { self.hosts.len().saturating_sub(1) | 1 }
     }
 
     pub(super) fn none() -> Self {
@@ -111,6 +119,7 @@ impl Stores {
             clients: Vec::new(),
             tenants: Vec::new(),
             has_local_reads: false,
+            has_witness: false,
         }
     }
 }
@@ -151,6 +160,30 @@ impl Plan {
         let mut faults = draw_faults(rng);
         faults.extend(rng.chance(0.1).then_some(StoreFault::RotAnywhere));
         self.of_stores_with(&faults).with_local_reads()
+    }
+
+    /// Two replicas and a witness, under faults of both kinds.
+    #[must_use]
+    pub fn witnessed(self) -> Self {
+        let rng = &mut Rng::new(self.seed ^ 0x7769_746e);
+        let mut faults = draw_faults(rng);
+        faults.extend([StoreFault::LoseKey, StoreFault::RestoreKey].into_iter().filter(|_| rng.chance(0.3)));
+        let mut plan = self.witnessed_with(&faults).with_local_reads();
+        plan.faults.extend((0..rng.below(3)).map(|_| Fault::OF_LOCKDS[rng.index(Fault::OF_LOCKDS.len())]));
+        plan
+    }
+
+    /// The same with these faults of stores. Each of the first two hosts has a store and a lockd, and the third is the witness.
+    #[must_use]
+    pub fn witnessed_with(self, faults: &[StoreFault]) -> Self {
+        let mut plan = self.of_stores_with(faults);
+        let spare = faults.contains(&StoreFault::Members).then_some(HostId(3));
+        plan.stores.hosts = [HostId(0), HostId(1)].into_iter().chain(spare).collect();
+        (plan.stores.has_witness, plan.stores.quorum) = (true, 1);
+        (plan.lockds, plan.hosts) = ((0..3).map(HostId).collect(), 4);
+        plan.stores.clients = (0..3).map(HostId).collect();
+        plan.storm *= 2;
+        plan
     }
 
     /// Clients read from the replica on their own host, if it has one.
@@ -207,6 +240,7 @@ impl Plan {
             clients: Vec::new(),
             tenants: Vec::new(),
             has_local_reads: false,
+            has_witness: false,
         };
         self.hosts = self.hosts.max(first + seats);
         (self.capabilities, self.caching) = (Capabilities::ALL, Caching::Coherent);

@@ -101,6 +101,10 @@ impl FileClient {
         Self { id, storage: sim.pool(id, host), tasks: Tasks::new(id, sim.ready.clone()), answered: 0 }
     }
 
+    pub(crate) fn is_idle(&self) -> bool {
+        self.tasks.is_empty()
+    }
+
     pub(super) fn on_event(&mut self, sim: &mut Sim, event: Event) {
         let storage = self.storage.clone();
         match event {

@@ -171,7 +171,8 @@ impl LockdProc {
             broken: sim.plan.canaries.lockd,
         };
         let (now, id) = (sim.clock(self.host), saved.id);
-        match Replicated::new(now, config, node, self.id.0, saved) {
+        let is_witness = sim.plan.stores.has_witness && !sim.plan.stores.hosts.contains(&self.host);
+        match Replicated::new(now, config, node, self.id.0, saved).map(|core| core.with_witness(is_witness)) {
             Ok(core) => (self.core, self.log) = (Some(core.breaking(sim.plan.canaries.table)), Some(log)),
             Err(error) => return self.fail(sim, &error.to_string(), true),
         }

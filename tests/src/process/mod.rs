@@ -15,6 +15,7 @@ pub mod server;
 pub mod session;
 pub mod store;
 pub mod tenant;
+mod witness;
 
 use csnap_proto::Time;
 

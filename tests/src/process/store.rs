@@ -14,6 +14,7 @@ use csnap_store::disk::{Disk, DiskError, Done, Job, Recovered};
 use csnap_store::message::{Condition, Order, Response};
 
 use super::pool_link::{decode, payload_of};
+use super::witness::WitnessLine;
 use crate::model::stores::{address_of, seat_at};
 use crate::net::NetConn;
 use crate::sim::{Ask, Event, Happening, HostId, ProcId, Sim, node_name};
@@ -48,10 +49,11 @@ pub struct StoreProc {
     /// What a scrub has yet to read, once it knows the files.
     unscrubbed: Option<Vec<(FileId, Range<u64>)>>,
     is_scrubbing: bool,
+    witness: Option<WitnessLine>,
 }
 
 impl StoreProc {
-    pub(super) fn start(sim: &Sim, id: ProcId, host: HostId) -> Self {
+    pub(super) fn start(sim: &mut Sim, id: ProcId, host: HostId) -> Self {
         let seat = sim.plan.stores.hosts.iter().position(|its| *its == host).expect("the host has a replica");
         Self {
             id,
@@ -63,6 +65,7 @@ impl StoreProc {
             greeted: BTreeSet::new(),
             unscrubbed: None,
             is_scrubbing: false,
+            witness: sim.plan.stores.has_witness.then(|| WitnessLine::new(sim, id, host)),
         }
     }
 
@@ -73,12 +76,18 @@ impl StoreProc {
     }
 
     pub(super) fn deadline(&self) -> Option<Time> {
-        self.running.as_ref().map(|_| self.ticker.deadline())
+        let of_core = self.running.as_ref().map(|_| self.ticker.deadline());
+        of_core.into_iter().chain(self.witness.as_ref().and_then(WitnessLine::deadline)).min()
     }
 
     pub(super) fn on_event(&mut self, sim: &mut Sim, event: Event) {
+        let answers = self.witness.as_mut().and_then(|witness| witness.on_event(sim, &event));
         let inputs = match event {
             Event::Start => return self.open(sim),
+            _ if let Some(answers) = answers => answers,
+            Event::Ask(Ask::Key(op)) => {
+                return self.witness.iter_mut().for_each(|it| it.ask(sim, 0, op.clone()));
+            }
             Event::Task(task) => match self.tasks.poll(task) {
                 Some(Ended::Opened(opened)) => return self.on_opened(sim, *opened),
                 Some(Ended::Job(done)) => vec![Input::Done(done)],
@@ -175,8 +184,9 @@ impl StoreProc {
         };
         // The manual says to list the new members after a replacement. An empty store that lists only itself begins a new pool.
         let founders = sim.plan.stores.founders();
-        let is_list_updated =
-            (founders, self.seat, recovered.checkpoint.state.group) == (1, 0, 0) && sim.stores.changed_at > 0;
+        let is_list_updated = founders <= 2
+            && (self.seat, recovered.checkpoint.state.group) == (0, 0)
+            && sim.stores.changed_at > 0;
         let replicas = sim
             .plan
             .stores
@@ -191,6 +201,7 @@ impl StoreProc {
             address: address_of(self.seat),
             replicas,
             quorum: sim.plan.stores.quorum,
+            has_witness: self.witness.is_some(),
             sizes: sim.plan.stores.sizes,
             pid: self.id.0,
             dir: String::new(),
@@ -238,6 +249,7 @@ impl StoreProc {
             }
             Output::Respond { conn: SCRUB_CONN, response } => self.on_scrubbed(sim, response),
             Output::Respond { .. } => {}
+            Output::Lockd { id, op } => self.witness.as_mut().expect("it has a witness").ask(sim, id, op),
             Output::Revoke => sim.stores.boards[&self.seat].revoke_all(),
             Output::Send { to, envelope } => {
                 let host = sim.plan.stores.hosts[seat_at(to)];
@@ -264,13 +276,20 @@ impl StoreProc {
                     ("scrub has ended", "a replica scrubbed itself"),
                     ("is repaired", "a damaged block was repaired"),
                     ("no longer leads", "a store lost the lead"),
+                    ("goes on without", "a replica went on without its partner"),
+                    ("either can go on alone", "the witness knew both replicas"),
                     ("remove the replica", "a replica was removed"),
                 ];
                 if text.contains("is repaired") && !sim.stores.damaged.contains_key(&self.seat) {
                     sim.tally.did("repairs of replicas that were not damaged", 1);
                 }
+                if text.contains("asks lockd to go on") {
+                    sim.stores.on_swap(self.seat);
+                } else if text.contains("either can go on alone") {
+                    sim.stores.alone.clear();
+                }
                 // Faults are most telling in the middle of something.
-                if ["resyncing", "vote", "take disk", "remove the replica"]
+                if ["resyncing", "vote", "take disk", "remove the replica", "on without"]
                     .iter()
                     .any(|said| text.contains(said))
                     && sim.rng.chance(0.4)

@@ -32,6 +32,17 @@ impl World {
         };
         let others =
             self.sim.stores.damaged.keys().filter(|other| **other != seat && self.is_member(**other));
+        if self.sim.plan.stores.has_witness && members.voters().count() == 2 {
+            // The leader notices a change of the key at its next check.
+            let is_key_sound = self.sim.now() > self.sim.stores.key_changed_at + 10 * SETTLED_AFTER;
+            let is_spare = others.count() == 0 && !self.sim.stores.alone.contains(&seat);
+            return is_spare && is_key_sound && self.is_witness_ready();
+        }
+        // A stopped leader may still hold an order that leaves two voters.
+        let is_stopped = |seat| self.store(seat).is_some_and(|(proc, _)| self.sim.is_paused(proc));
+        if self.sim.plan.stores.has_witness && self.store_seats().any(is_stopped) {
+            return false;
+        }
         2 * (others.count() + 1) < members.voters().count()
     }
 
@@ -90,20 +101,27 @@ impl World {
             let disk = self.sim.disks[self.sim.store_disk(seat)].fork();
             disk.set_capacity(None);
             disk.power_loss(self.sim.rng.next_u64());
-            self.sim.stores.backups.insert(seat, Backup { disk, id, mark });
+            self.sim
+                .stores
+                .backups
+                .insert(seat, Backup { disk, id, mark, claims: self.sim.stores.claims.len() });
         }
     }
 
-    /// The manual promises to recognise a restored replica only if the others have seen it further on.
+    /// The manual promises to recognise a restored replica only if the others have seen it further on, or if the witness has a claim
+    /// that was begun after the copy.
     pub(super) fn restore_store(&mut self, seat: usize) -> bool {
-        let Some(Backup { id, mark: (run, segment), .. }) = self.sim.stores.backups.get(&seat) else {
+        let Some(Backup { id, mark: (run, segment), claims, .. }) = self.sim.stores.backups.get(&seat) else {
             return false;
         };
         let is_witness = |other| {
             let remembered = self.store(other).and_then(|(_, store)| store.remembered_progress(*id));
             other == seat || remembered > Some((*run, segment + 1))
         };
-        let is_known = self.store_seats().filter(|other| self.is_member(*other)).all(is_witness);
+        let has_later_claim =
+            self.sim.stores.claims.len() >= claims + 2 && self.sim.stores.key_changed_at == 0;
+        let is_known = self.store_seats().filter(|other| self.is_member(*other)).all(is_witness)
+            && (has_later_claim || !self.sim.plan.stores.has_witness);
         let is_same = self.store(seat).is_some_and(|(_, store)| store.progress().0 == *id);
         if !(is_known && is_same && !self.sim.stores.is_overwhelmed && self.begin_damage(seat, false)) {
             return false;

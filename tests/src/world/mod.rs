@@ -7,7 +7,7 @@
 //! - `guests`: virtual machines that write, flush, trim and read; `upkeep`: they resize and flatten what they have;
 //! - `operators`: people and what they ask; `rollbacks`; `sender`: copies of snapshots; `content`: what the medium holds;
 //! - `lockds`: their group, what befalls one of them, and who looks after it;
-//! - `stores`: the same for the replicas of a replicated pool; `damage`: their files; `members`: their operator;
+//! - `stores`: the same for the replicas of a replicated pool; `damage`: their files; `members`: their operator; `witness`: their key;
 //! - `mutex`: worlds of lockds and a register alone;
 //! - `scene`: worlds driven by hand; `storm`: faults; `ending`: calm, then everything is looked at, down to the medium.
 
@@ -28,6 +28,7 @@ mod sender;
 mod stores;
 mod storm;
 mod upkeep;
+mod witness;
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -12,7 +12,7 @@ use crate::process::Process;
 use crate::sim::{Ask, Event, POOL, ProcId, Spawn, node_name};
 
 /// For an election, a resync, and a store that waits to open its disk again, microseconds.
-const PATIENCE: u64 = 60_000_000;
+pub(super) const PATIENCE: u64 = 60_000_000;
 
 impl World {
     pub(super) fn start_stores(&mut self) {
@@ -34,6 +34,7 @@ impl World {
 
     /// The life of a world without nodes.
     pub(super) fn run_file_clients(&mut self) {
+        self.start_lockds();
         self.start_stores();
         for host in self.sim.plan.stores.clients.clone() {
             self.sim.spawn(host, Spawn::FileClient);
@@ -71,11 +72,12 @@ impl World {
         let goes_on =
             |world: &Self| world.file_clients().iter().zip(&before).all(|(now, before)| now > before);
         if self.expect_within(PATIENCE, "every client is answered again", goes_on) {
+            self.expect_failover();
             self.check_history();
         }
     }
 
-    fn file_clients(&self) -> Vec<u64> {
+    pub(super) fn file_clients(&self) -> Vec<u64> {
         let answered = |process: &Process| {
             if let Process::FileClient(client) = process { Some(client.answered) } else { None }
         };
@@ -166,7 +168,11 @@ impl World {
                 return self.ask_store(seat, Ask::Order(Order::Move { node }));
             }
             (StoreFault::Isolate, _) => {
-                for other in self.sim.plan.stores.hosts.clone() {
+                let lockds = self.sim.plan.lockds.clone().into_iter();
+                let is_whole_host = self.sim.plan.stores.has_witness && self.sim.rng.chance(0.5);
+                let others =
+                    self.sim.plan.stores.hosts.clone().into_iter().chain(lockds.filter(|_| is_whole_host));
+                for other in others {
                     self.sim.net.block(host, other);
                     self.sim.net.block(other, host);
                 }
@@ -210,6 +216,8 @@ impl World {
                 self.kill(proc, true);
             }
             (StoreFault::LoseHost, _) => return false,
+            (StoreFault::LoseKey, _) => return self.lose_key(seat),
+            (StoreFault::RestoreKey, _) => return self.restore_key(seat),
             (StoreFault::Members, _) => return self.change_members(),
             (StoreFault::Scrub, _) => {
                 let damaged = self.sim.stores.damaged.keys().next().copied();
@@ -248,7 +256,11 @@ impl World {
             .procs
             .keys()
             .copied()
-            .filter(|proc| !matches!(self.process(*proc), Some(Process::Store(_))))
+            .filter(|proc| match self.process(*proc) {
+                Some(Process::Store(_)) => false,
+                Some(Process::Lockd(_)) => !self.sim.plan.stores.has_witness,
+                _ => true,
+            })
             .collect();
         others.into_iter().for_each(|proc| self.kill(proc, true));
         self.is_over = true;

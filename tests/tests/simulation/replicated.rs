@@ -5,7 +5,7 @@ use std::ops::Range;
 use csnap_store::canary::{FLAW, Flaw};
 use csnap_tests::campaign::{self, Failure};
 use csnap_tests::plan::StoreFault::{
-    Isolate, Kill, LoseDisk, LoseHost, Members, Move, Pause, PowerLoss, Restore, Rot, Scrub,
+    Isolate, Kill, LoseDisk, LoseHost, LoseKey, Members, Move, Pause, PowerLoss, Restore, Rot, Scrub,
 };
 use csnap_tests::plan::{Plan, StoreFault};
 
@@ -62,6 +62,11 @@ fn a_fenced_process_that_goes_on_breaks_no_law() {
 #[test]
 fn histories_are_linearizable_and_replicas_end_alike() {
     break_no_law(60, Plan::of_stores, csnap_tests::tally::STATES_OF_STORES);
+}
+
+#[test]
+fn two_replicas_and_a_witness_break_no_law() {
+    break_no_law(40, Plan::witnessed, csnap_tests::tally::STATES_OF_WITNESS);
 }
 
 #[test]
@@ -145,6 +150,21 @@ fn canary_direct_read_during_the_replay_of_a_later_run() {
 #[test]
 fn canary_direct_read_without_checksums() {
     is_caught_by_tenants(27, &[Rot, Scrub], Flaw::SkipChecksums);
+}
+
+#[test]
+fn canary_a_stale_replica_swaps() {
+    is_caught_in(2, |plan| plan.witnessed_with(&[Isolate, PowerLoss]), flawed(Flaw::SwapWhenStale));
+}
+
+#[test]
+fn canary_swap_on_a_missing_key() {
+    is_caught_in(2, |plan| plan.witnessed_with(&[Isolate, LoseKey]), flawed(Flaw::SwapWithoutKey));
+}
+
+#[test]
+fn canary_claim_both_replicas_too_early() {
+    is_caught_in(1, |plan| plan.witnessed_with(&[Isolate, PowerLoss]), flawed(Flaw::ClaimBothEarly));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use csnap_proto::Time;
 use raft::{INVALID_ID, SnapshotStatus};
 
 use super::Replica;
+use super::lead::WITNESS_PATIENCE;
 
 impl Replica {
     /// When to step again at the latest, if nothing else happens.
@@ -45,6 +46,7 @@ impl Replica {
         self.last_tick = Time(now.0 - u64::try_from(rest.as_micros()).expect("less than a tick"));
         if self.is_leader() {
             self.pass_as_leader(ticks);
+            self.look_after_lead(now);
         } else {
             self.pass_as_follower(ticks, idle && !self.waits_for_its_disk());
         }
@@ -69,6 +71,7 @@ impl Replica {
         let Some(oldest) = self.outstanding.front_mut() else { return };
         oldest.age += ticks;
         if oldest.age > most && self.is_leader() && self.members.len() > 1 {
+            self.lead.ends_because = Some("its disk has not finished a write for 5 s");
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, INVALID_ID);
         }
@@ -96,7 +99,11 @@ impl Replica {
     pub(super) fn draw_wait(&mut self) {
         let (seed, id, term) = (self.config.seed, self.id, self.raw.raft.term);
         let wait = self.config.timing.election_ticks(seed, id, term, self.campaigns);
-        self.raw.raft.set_randomized_election_timeout(wait);
+        self.raw.raft.set_randomized_election_timeout(if self.lead.is_witness {
+            wait * WITNESS_PATIENCE
+        } else {
+            wait
+        });
     }
 
     /// It must not campaign now: it lacks what it would lead with, a state that is not durable; or its own vote is a

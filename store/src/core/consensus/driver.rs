@@ -59,6 +59,9 @@ pub(super) struct Volatile {
     awaited: Option<(u64, u64)>,
     /// How often the replica has stood back because of its damaged blocks, and the tick before which it calls no election.
     stood_back: (u64, u64),
+    /// For the log: why this replica has begun a handover, and the term in which another has handed over to it.
+    hands_over_because: Option<&'static str>,
+    handed_term: u64,
 }
 
 pub(super) fn start(head: &Head, state: &State, journal: Scanned) -> (RawNode<Log>, Writer) {
@@ -105,6 +108,7 @@ impl Consensus {
             self.volatile.stood_back = (0, 0);
         }
         let raft = &mut self.raft.raft;
+        self.volatile.hands_over_because.take_if(|_| raft.lead_transferee.is_none());
         // The library requires a new leader's log to be durable. A sole voter would win before it is.
         let may_stand = self.writer.batches().next().is_none() && turn.ticks() >= self.volatile.stood_back.1;
         if raft.state == StateRole::Leader || may_stand {
@@ -151,6 +155,7 @@ impl Consensus {
     /// If the replica `is_full`, it drops an append, and the leader sends the entries again.
     pub(crate) fn on_raft(&mut self, turn: &mut Turn, from: ReplicaId, message: RaftMessage, is_full: bool) {
         if !turn.takes_part()
+            || self.is_swapping()
             || message.to != turn.id()
             || !self.heard_of(from).is_some_and(|heard| heard.is_trusted)
         {
@@ -173,8 +178,13 @@ impl Consensus {
             let harmless = message.entries.iter().take_while(|entry| entry.data.is_empty()).count();
             message.entries.truncate(harmless);
         }
+        let term = message.term;
+        if message.msg_type == MessageType::MsgTimeoutNow {
+            self.volatile.handed_term = term + 1;
+        }
         // An error means that the sender is no member.
         let _ = self.raft.step(message);
+        self.note_contact(turn, from, term);
         self.draw_election_timeout(turn);
         self.note_role(turn);
     }
@@ -197,7 +207,7 @@ impl Consensus {
     }
 
     /// A handover costs an election, and helps only if the faster voters are a majority by themselves.
-    fn hand_over_if_stuck(&mut self, turn: &mut Turn, awaited: Option<u64>) {
+    fn hand_over_if_stuck(&mut self, turn: &Turn, awaited: Option<u64>) {
         let now = turn.ticks();
         let stuck_ticks = self.writer.busy_since().map_or(0, |since| now - since);
         let awaited = awaited.filter(|_| self.is_raft_leader());
@@ -217,13 +227,12 @@ impl Consensus {
         let faster: Vec<_> =
             self.other_well_voters(turn).filter(|id| self.heard_of(*id).is_some_and(is_faster)).collect();
         if 2 * faster.len() > turn.state().members.voters().count() {
-            if self.raft.raft.lead_transferee.is_none() {
-                let what = if stuck_ticks > STUCK_TICKS { "a journal write" } else { "applying the journal" };
-                turn.note(format!(
-                    "this replica hands the lead over, because {what} has held clients up for 2 s"
-                ));
-            }
-            self.hand_over_to(faster);
+            let why = if stuck_ticks > STUCK_TICKS {
+                "a journal write has held clients up for 2 s"
+            } else {
+                "applying the journal has held clients up for 2 s"
+            };
+            self.hand_over_to(faster, why);
         }
     }
 
@@ -231,21 +240,23 @@ impl Consensus {
         turn.state().members.voters().filter(|id| *id != turn.id() && self.is_well(turn, *id))
     }
 
-    pub(crate) fn hand_over(&mut self, turn: &Turn) {
-        self.hand_over_to(self.other_well_voters(turn).collect());
+    pub(crate) fn hand_over(&mut self, turn: &Turn, why: &'static str) {
+        self.hand_over_to(self.other_well_voters(turn).collect(), why);
     }
 
     /// Hands the lead to the voter with the longest journal.
-    fn hand_over_to(&mut self, voters: Vec<ReplicaId>) {
+    pub(super) fn hand_over_to(&mut self, voters: Vec<ReplicaId>, why: &'static str) {
         if let Some(best) =
             voters.into_iter().max_by_key(|id| self.matched(*id)).filter(|_| self.is_raft_leader())
         {
+            self.volatile.hands_over_because = Some(why);
             self.raft.raft.ping();
             self.raft.transfer_leader(best);
         }
     }
 
-    pub(crate) fn step_down(&mut self, turn: &mut Turn) {
+    pub(crate) fn step_down(&mut self, turn: &mut Turn, why: &'static str) {
+        self.volatile.hands_over_because = Some(why).filter(|_| self.leads());
         let term = self.raft.raft.term;
         self.raft.raft.become_follower(term, INVALID_ID);
         self.draw_election_timeout(turn);
@@ -257,7 +268,7 @@ impl Consensus {
         let (times, _) = self.volatile.stood_back;
         self.volatile.stood_back =
             (times + 1, turn.ticks() + (STUCK_TICKS << times.min(STAND_BACK_DOUBLINGS_MAX)));
-        self.step_down(turn);
+        self.step_down(turn, "its damaged blocks hold a resync up");
     }
 
     /// Allows elections again. A returning replica may have the good copy of a block, but need entries that only this replica has.
@@ -300,7 +311,9 @@ impl Consensus {
     pub(crate) fn note_role(&mut self, turn: &mut Turn) {
         if self.volatile.led_term.is_some_and(|term| !self.is_raft_leader() || term != self.raft.raft.term) {
             self.volatile.led_term = None;
-            turn.note("this replica no longer leads");
+            let why =
+                self.volatile.hands_over_because.take().unwrap_or("it has lost contact with a majority");
+            turn.note(format!("this replica no longer leads, because {why}"));
             self.is_deposed = true;
         }
     }
@@ -372,7 +385,7 @@ impl Consensus {
         );
         // Until the change is stored as agreed, a restart would need the former members for an election.
         turn.set_wants_checkpoint(true);
-        let before = std::mem::replace(&mut turn.state_mut().members, members);
+        let before = turn.state_mut().set_members(members);
         let after = &turn.state().members;
         let removed = before
             .ids()
@@ -387,8 +400,9 @@ impl Consensus {
             let change = ConfChange { change_type, node_id, ..ConfChange::default() };
             self.raft.apply_conf_change(&change).expect("the members are valid");
         }
-        if self.is_raft_leader() && turn.state().members.with_id(turn.id()).is_none() {
-            self.step_down(turn);
+        self.end_swap(turn);
+        if self.is_raft_leader() && turn.state().members.voters().all(|id| id != turn.id()) {
+            self.step_down(turn, "it has no vote any more");
         }
     }
 
@@ -424,7 +438,11 @@ impl Consensus {
             self.volatile.led_term = Some(entry.term);
             let leader = Leader { nonce: turn.settings().seed, first_index: entry.index };
             turn.state_mut().local.learn_leaders(&[(entry.term, leader)].into());
-            turn.note(format!("this replica leads in term {}", entry.term));
+            let why = match entry.term == self.volatile.handed_term {
+                true => "the former leader has handed over",
+                false => "no leader answered",
+            };
+            turn.note(format!("this replica leads in term {}, because {why}", entry.term));
         }
         begins
     }

@@ -14,7 +14,7 @@ use crate::message::{Condition, Evidence};
 use crate::state::{Kinship, State};
 
 /// Enough for every store that runs to connect and report.
-const LISTEN_TICKS: u64 = 80;
+pub(super) const LISTEN_TICKS: u64 = 80;
 
 impl Consensus {
     /// The evidence that accompanies the report to a node.
@@ -132,7 +132,7 @@ impl Consensus {
         if *turn.condition() == Condition::Complete && turn.failure().is_none() {
             turn.state_mut().local.condition = condition;
             turn.set_wants_checkpoint(true);
-            self.step_down(turn);
+            self.step_down(turn, "it is outdated");
         }
     }
 }

@@ -268,7 +268,7 @@ impl Consensus {
     }
 
     pub(crate) fn can_change_group(&self, turn: &Turn) -> bool {
-        self.can_propose(turn) && !self.raft.raft.has_pending_conf()
+        self.can_propose(turn) && !self.raft.raft.has_pending_conf() && !self.is_swapping()
     }
 
     pub(crate) fn look_after_members(&mut self, turn: &Turn) {
@@ -289,7 +289,7 @@ impl Consensus {
             }
             let has_caught_up =
                 self.matched(id) > 0 && self.matched(id) + CLOSE_ENTRIES >= turn.state().index;
-            (!member.is_voter && has_caught_up && !self.wants_one_voter(turn))
+            (!member.is_voter && has_caught_up && self.may_promote(turn, id))
                 .then_some(GroupChange::Promote { id })
         };
         let mut changes = turn.state().members.0.iter().filter_map(needed).chain(self.demotion(turn));
@@ -310,8 +310,10 @@ impl Consensus {
             let asker = self.group.heard.values_mut().filter(|heard| heard.id == from);
             asker.for_each(|heard| heard.is_behind = true);
             let state = turn.state();
-            let noted = state.notes.as_ref().map(|notes| Body::NotedState(encode(&(state, notes))));
-            let body = noted.unwrap_or_else(|| Body::State(encode(state)));
+            let body = match state.encode_extension() {
+                Some(extension) => Body::NotedState([encode(state), extension].concat().into()),
+                None => Body::State(encode(state)),
+            };
             self.send(turn, from, body);
         }
     }

@@ -15,6 +15,7 @@ mod pair;
 mod space;
 mod view;
 mod wire;
+mod witness;
 mod work;
 mod writer;
 
@@ -31,6 +32,7 @@ pub(super) use self::log::cost;
 pub(super) use self::space::{RESERVE_SEGMENTS, space_of};
 pub(super) use self::view::describe_group_change;
 pub use self::wire::RaftMessage;
+use self::witness::Witness;
 pub(super) use self::work::work_of;
 pub(super) use self::writer::WINDOW_SEGMENTS;
 use self::writer::Writer;
@@ -44,6 +46,7 @@ pub(super) struct Consensus {
     volatile: Volatile,
     writer: Writer,
     group: Group,
+    witness: Witness,
     gauge: Gauge,
     /// The replica has lost the lead, and its clients have not been redirected yet.
     is_deposed: bool,
@@ -58,6 +61,7 @@ impl Consensus {
             volatile: Volatile::default(),
             writer,
             group: Group::default(),
+            witness: Witness::default(),
             gauge,
             is_deposed: false,
         }
@@ -70,6 +74,7 @@ impl Consensus {
         let journal = Scanned { hard: head.hard, next, ..Scanned::default() };
         (self.raft, self.writer) = start(head, turn.state(), journal);
         self.volatile = Volatile::default();
+        self.witness.restart();
         self.draw_election_timeout(turn);
     }
 

@@ -6,6 +6,7 @@ use super::Consensus;
 use super::driver::quorum;
 use super::group::{CLOSE_ENTRIES, LocalStatus};
 use super::pair::{has_sole_voter, is_pair};
+use super::witness::is_witnessed;
 use crate::ReplicaId;
 use crate::core::Turn;
 use crate::message::{MemberView, OF_ANOTHER_POOL, Response, Role, View};
@@ -38,8 +39,10 @@ impl Consensus {
         match (self.role_of(turn, member), member.id) {
             _ if !self.leads() => Response::Again,
             // The former leader may be stopped next, so it must have lost its vote.
-            (Role::Leader, _) if is_pair(turn) && quorum(turn) > 1 => Response::Again,
+            (Role::Leader, _) if is_pair(turn) && quorum(turn) > 1 && !is_witnessed(turn) => Response::Again,
             (Role::Leader, _) => Response::Done,
+            // It gets its vote by itself.
+            (Role::Follower, _) if is_witnessed(turn) && !member.is_voter => Response::Again,
             // The pool would be left with two voters, and stop with either.
             (Role::Follower, _) if has_sole_voter(turn) && !is_pair(turn) => Response::Refused(format!(
                 "{node} cannot lead until three replicas are complete; wait for that, or remove the one that is away"
@@ -49,7 +52,7 @@ impl Consensus {
                 Response::Again
             }
             (Role::Follower, Some(id)) => {
-                self.raft.transfer_leader(id);
+                self.hand_over_to(vec![id], "an operator or the authority has moved the lead");
                 Response::Again
             }
             (Role::Resyncing, _) => {
@@ -147,17 +150,14 @@ impl Consensus {
 }
 
 pub(crate) fn describe_group_change(change: &GroupChange, members: &Members) -> String {
+    let node_of = |id| members.with_id(id).map_or("a former node", |(node, _)| node.as_str());
     match change {
         GroupChange::Add { node, address } => format!("add a replica on {node} at {address}"),
         GroupChange::Update { node, id, address } => {
             format!("take disk {id:016x} at {address} as the replica of {node}")
         }
-        GroupChange::Promote { id } => {
-            format!(
-                "let the replica of {} vote",
-                members.with_id(*id).map_or("a former node", |(node, _)| node.as_str())
-            )
-        }
+        GroupChange::Promote { id } => format!("let the replica of {} vote", node_of(*id)),
+        GroupChange::Demote { id } => format!("take the vote of the replica of {}", node_of(*id)),
         GroupChange::Remove { node } => format!("remove the replica of {node}"),
     }
 }

@@ -19,7 +19,7 @@ use crate::core::{Lower, REPORT_TICKS};
 use crate::disk::journal::Hard;
 use crate::disk::{Head, Job, READ_BYTES_MAX, Shape};
 use crate::message::{Body, Condition, NUMBER_MAX, Piece};
-use crate::state::{Local, Notes, State, Unfinished};
+use crate::state::{Local, State, Unfinished};
 use crate::{BLOCK, ReplicaId, message};
 
 /// A request without an answer is repeated after this long.
@@ -406,7 +406,7 @@ impl Repair {
 
 fn decode_state(bytes: &[u8]) -> postcard::Result<State> {
     let (mut state, rest) = postcard::take_from_bytes::<State>(bytes)?;
-    state.notes = Notes::decode_rest(rest)?;
+    state.decode_extension(rest)?;
     Ok(state)
 }
 

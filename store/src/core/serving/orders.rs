@@ -27,8 +27,8 @@ impl Serving {
             Order::Files if lower.turn.takes_part() && !lower.turn.is_resyncing() => {
                 return lower.applying.checkpoint_for_scrub(&mut lower.turn, &mut lower.consensus, conn);
             }
-            // The shell counts the data, unless the disk has failed.
-            Order::Files | Order::DataBytes => Response::Again,
+            // The shell counts the data and times the disk.
+            Order::Files | Order::DataBytes | Order::Vitals => Response::Again,
             Order::Sums { file, bytes, at_least } => {
                 let read = Read::new(Reader::Scrub(conn), file, bytes);
                 return self.read_piece(lower, read, at_least);
@@ -40,7 +40,7 @@ impl Serving {
                     && (lower.turn.state().members.voters().count() > 1
                         || lower.consensus.let_standby_vote(&lower.turn)) =>
             {
-                lower.consensus.hand_over(&lower.turn);
+                lower.consensus.hand_over(&lower.turn, "it is being removed");
                 Response::Again
             }
             Order::Add { node, address } => {
@@ -141,6 +141,7 @@ fn describe(command: Option<Command>, paths: &BTreeMap<FileId, &str>, members: &
     let name = |file| name_in(paths, file);
     match command {
         None => "begin a term".to_owned(),
+        Some(Command::Mark) => "set a mark for the witness".to_owned(),
         Some(Command::Group(change)) => describe_group_change(&change, members),
         Some(Command::Change { change: None, .. }) => "refuse a write for lack of space".to_owned(),
         Some(Command::Change { change: Some(change), .. }) => match change {

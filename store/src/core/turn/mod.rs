@@ -113,6 +113,10 @@ impl Turn {
         &self.settings
     }
 
+    pub(super) fn set_witness(&mut self, has_witness: bool) {
+        self.settings.has_witness = has_witness;
+    }
+
     pub(super) fn id(&self) -> ReplicaId {
         self.id
     }
