@@ -27,7 +27,7 @@ pub const REQUEST_WITHIN: Duration = Duration::from_secs(15);
 /// How often an operation asks which server is active. This is short beside a lease, and longer than most operations.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-pub const WHO_MAY: &str = "run the command as root, or as the user of the agent";
+pub const WHO_MAY: &str = "run the command as root, or as the user of the agent; on an installed host, the group csnap-view may run the commands that only look";
 
 /// A node's agent, up or not.
 #[derive(Clone, Debug)]
@@ -139,6 +139,9 @@ fn cure_for_absence(dir: &Path) -> String {
         Some(node) if has(&node, "agent.toml") => {
             let instance = if node.pool.is_first() { String::new() } else { format!("@{}", node.pool) };
             format!("mount the pool if it is not mounted, and see systemctl status csnap-agent{instance}")
+        }
+        Some(node) if node.is_witness() => {
+            "this host is a witness, so run the command on a server".to_owned()
         }
         Some(node) if has(&node, "agent.toml.retired") => {
             "this host was removed from its cluster; it can join again with a token".to_owned()

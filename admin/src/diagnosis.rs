@@ -1,11 +1,15 @@
 //! Why a replica or the whole group is not well, and the cure that fits.
 
-use csnap_control::store::{Condition, MemberView, OF_ANOTHER_POOL, Role};
+use csnap_control::store::{Condition, MemberView, OF_ANOTHER_POOL, Role, Tiebreak};
 
 use super::stores::{Contact, Survey};
 use super::{Cure, text};
 
 const WIPE: &str = "stop its store, remove everything in its directory, including .replica, and start it";
+
+const SLOW_ALONE_MICROS: u64 = 250_000;
+const SLOWER_TIMES: u64 = 5;
+const HUNG_MICROS: u64 = 5_000_000;
 
 /// What is wrong with one replica.
 pub struct Diagnosis {
@@ -91,6 +95,8 @@ impl Survey {
         if self.is_new() {
             let away = if away.is_empty() { String::new() } else { format!(" ({away} away)") };
             Some(format!("a new pool starts once all its stores run{away}"))
+        } else if let Some(why) = self.why_none_goes_on_alone() {
+            Some(why)
         } else if current < view.quorum && view.leader.is_none() && !incomplete.is_empty() {
             Some(format!("no quorum: no majority of the replicas is running and complete ({lacking})"))
         } else if current < view.quorum {
@@ -104,6 +110,29 @@ impl Survey {
         } else {
             view.leader.is_none().then(|| "the stores have no leader".to_owned())
         }
+    }
+
+    /// Why the running one of two replicas waits for the other, although there is a witness.
+    fn why_none_goes_on_alone(&self) -> Option<String> {
+        let away = self.names_where(|member| member.role == Role::Away);
+        let why = |member: &MemberView| {
+            let why = match self.tiebreak(member) {
+                Tiebreak::Behind => "it has missed writes",
+                Tiebreak::NoClaim => "lockd does not know it to have every write",
+                Tiebreak::NoLockd => "it reaches no majority of the lockds",
+                Tiebreak::Off | Tiebreak::Ready | Tiebreak::NotReady => return None,
+            };
+            Some(format!("no quorum: the replica of {} waits for {away}, because {why}", member.node))
+        };
+        self.members().iter().filter(|_| self.leader().is_none() && !away.is_empty()).find_map(why)
+    }
+
+    /// The recent mean time of a write, if the replica's disk is slow by any standard, or much slower than another replica's.
+    pub fn slow_disk_micros(&self, member: &MemberView) -> Option<u64> {
+        let (disk, own) = (self.vitals(member)?.disk, self.disk_micros(member)?);
+        let fastest = self.members().iter().filter_map(|other| self.disk_micros(other)).min()?;
+        let is_slow = disk.is_mostly_slow() && (own >= SLOW_ALONE_MICROS || own >= SLOWER_TIMES * fastest);
+        (is_slow || disk.waiting_micros >= HUNG_MICROS).then_some(own)
     }
 
     fn is_new(&self) -> bool {
@@ -135,6 +164,12 @@ impl Survey {
             {
                 let advice = "repair the network; until then, on a host that reaches the leader, run";
                 Cure::csnap(advice, format!("store move {}", near.node))
+            }
+            (true, _) if self.why_none_goes_on_alone().is_some() => {
+                let away = self.names_where(|member| member.role == Role::Away);
+                or_recover(format!(
+                    "start {away} and its store, and check the witness; if {away} is lost for good"
+                ))
             }
             (true, false) if may_need_recovery => {
                 or_recover(format!("start the store on {down}; if those replicas are lost for good"))

@@ -44,6 +44,10 @@ impl Installed {
         Self { root: root.to_owned(), pool, config, run, state, logs }
     }
 
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
     pub fn of_pool(&self, pool: PoolName) -> Self {
         Self::new(&self.root, pool)
     }
@@ -104,6 +108,15 @@ impl Installed {
         self.host().run.join(SUMMARY_FILE)
     }
 
+    /// Only a witness has this file, with the address of its host daemon.
+    pub fn witness_file(&self) -> PathBuf {
+        self.host().config.join("witness")
+    }
+
+    pub fn is_witness(&self) -> bool {
+        self.witness_file().exists()
+    }
+
     /// Names the lockspace in which a further pool elects its server.
     pub fn lockspace_file(&self) -> PathBuf {
         self.config.join("lockspace")
@@ -119,8 +132,9 @@ impl Installed {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostSummary {
-    /// The hosts that should be up.
+    /// The hosts that should be up: those with an agent, and those without.
     pub members: Vec<Name>,
+    pub witnesses: Vec<Name>,
     /// The members whose host daemon does not answer, and why.
     pub silent: Vec<(Name, String)>,
     /// The members whose clock is ahead of this host's, in seconds.
@@ -190,7 +204,8 @@ pub fn check_local_dir() -> crate::Result<()> {
 pub fn default_dir() -> PathBuf {
     let system = Installed::under(Path::new("/"));
     let has = |file| system.config.join(file).exists();
-    let is_installed = system.run.exists() || has("agent.toml") || has("agent.toml.retired");
+    let is_installed =
+        system.run.exists() || has("agent.toml") || has("agent.toml.retired") || system.is_witness();
     let is_local = check_local_dir().is_ok() && (!is_installed || Path::new(LOCAL_DIR).exists());
     if is_local { LOCAL_DIR.into() } else { system.run }
 }

@@ -146,6 +146,10 @@ fn found_under(dir: &Path) -> anyhow::Result<Vec<Address>> {
             );
         }
     }
+    // A witness has no agent. Its own lockd names the others.
+    let own =
+        Installed::running_in(dir).filter(Installed::is_witness).map(|host| host.state.join("lockd/address"));
+    found.extend(own.as_deref().and_then(read).iter().flat_map(|text| lines(text)).map(Address::Tcp));
     Ok(found)
 }
 

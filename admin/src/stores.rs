@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use csnap_control::store::{
-    Condition, MemberView, OF_ANOTHER_POOL, Order, Response, Role, StoreConfig, Upkeep, View,
+    Condition, MemberView, OF_ANOTHER_POOL, Order, Response, Role, StoreConfig, Tiebreak, Upkeep, View,
+    Vitals,
 };
 use csnap_proto::Name;
 use csnap_storage::pool::Location;
@@ -229,12 +230,16 @@ async fn count_data_in_resyncs(view: &mut View) {
     }
 }
 
-/// `None` for a store that does not answer.
-async fn upkeep_of(member: &MemberView) -> Option<(Name, Upkeep)> {
-    match timeout(SHOW_WITHIN, async { Line::to(member.address).await?.ask(&Order::Upkeep).await }).await {
-        Ok(Ok(Response::Upkeep(upkeep))) => Some((member.node.clone(), upkeep)),
-        _ => None,
-    }
+/// `None` for a store that does not answer. One of release 0.4 has no vitals.
+async fn upkeep_of(member: &MemberView) -> Option<(Name, (Upkeep, Option<Vitals>))> {
+    let ask = async {
+        let mut line = Line::to(member.address).await.ok()?;
+        let Ok(Response::Upkeep(upkeep)) = line.ask(&Order::Upkeep).await else { return None };
+        let vitals =
+            if let Ok(Response::Vitals(it)) = line.ask(&Order::Vitals).await { Some(it) } else { None };
+        Some((member.node.clone(), (upkeep, vitals)))
+    };
+    timeout(SHOW_WITHIN, ask).await.ok()?
 }
 
 async fn data_bytes(address: SocketAddr) -> Option<u64> {
@@ -317,7 +322,7 @@ pub struct Survey(
     pub Result<View, String>,
     pub(super) BTreeMap<SocketAddr, Contact>,
     pub(super) Option<Name>,
-    BTreeMap<Name, Upkeep>,
+    BTreeMap<Name, (Upkeep, Option<Vitals>)>,
 );
 
 impl Survey {
@@ -330,7 +335,36 @@ impl Survey {
     }
 
     pub fn upkeep(&self, member: &MemberView) -> Option<&Upkeep> {
-        self.3.get(&member.node)
+        Some(&self.3.get(&member.node)?.0)
+    }
+
+    pub fn vitals(&self, member: &MemberView) -> Option<Vitals> {
+        self.3.get(&member.node)?.1
+    }
+
+    /// The recent mean time of a write to the replica's journal. `None` for an idle disk.
+    pub fn disk_micros(&self, member: &MemberView) -> Option<u64> {
+        self.vitals(member)?.disk.mean_micros()
+    }
+
+    pub(super) fn tiebreak(&self, member: &MemberView) -> Tiebreak {
+        self.vitals(member).map_or(Tiebreak::Off, |vitals| vitals.tiebreak)
+    }
+
+    /// Whether the group relies on a witness.
+    pub fn has_witness(&self) -> bool {
+        self.members().iter().any(|member| self.tiebreak(member) != Tiebreak::Off)
+    }
+
+    /// Whether either of two replicas could go on without the other.
+    pub fn has_failover(&self) -> bool {
+        self.leader().is_some_and(|leader| self.tiebreak(leader) == Tiebreak::Ready)
+    }
+
+    /// Whether that is not so, although there is a witness and every replica is well.
+    pub fn lacks_failover(&self) -> bool {
+        self.leader().is_some_and(|leader| self.tiebreak(leader) == Tiebreak::NotReady)
+            && self.members().iter().all(|member| matches!(member.role, Role::Leader | Role::Follower))
     }
 
     pub fn leader(&self) -> Option<&MemberView> {

@@ -57,6 +57,15 @@ pub fn age(time: SystemTime) -> String {
     format!("{}{unit}", seconds / length)
 }
 
+/// The time of a request.
+pub fn latency(micros: u64) -> String {
+    match micros {
+        ..1000 => format!("{micros}µs"),
+        1000..1_000_000 => format!("{:.1}ms", micros as f64 / 1e3),
+        _ => format!("{:.1}s", micros as f64 / 1e6),
+    }
+}
+
 pub fn names(names: &[Name]) -> String {
     names.iter().map(Name::as_str).collect::<Vec<_>>().join(",")
 }

@@ -222,6 +222,18 @@ impl Status {
             .filter(|name| Some(*name) != self.server.node.as_ref())
     }
 
+    /// The hosts that run no agent, but only a lockd that breaks the tie between two servers.
+    pub fn witnesses(&self) -> impl Iterator<Item = (&Name, NodeState)> {
+        let Daemons { hosts, lockds, .. } = &self.daemons;
+        hosts.witnesses.iter().map(move |name| {
+            let own =
+                lockds.iter().flat_map(group::Gathered::replicas).find(|it| it.node.as_ref() == Some(name));
+            let is_up =
+                own.map_or_else(|| hosts.silent.iter().all(|(silent, _)| silent != name), |it| it.reached);
+            (name, if is_up { NodeState::Up } else { NodeState::Down })
+        })
+    }
+
     /// How many more hosts can fail, whichever they are, before the guests of the others stop or no server can take over.
     #[must_use]
     pub fn survivable_losses(&self) -> usize {
@@ -232,8 +244,9 @@ impl Status {
         let of_stores = self.daemons.stores.as_ref().map(|stores| {
             let current =
                 stores.members().iter().filter(|it| matches!(it.role, Role::Leader | Role::Follower));
-            // Of two replicas, one has the only vote.
+            // Without a witness, one of two replicas has the only vote.
             let needed = stores.0.as_ref().map_or(usize::MAX, |view| view.quorum.max(2));
+            let needed = if stores.has_failover() { 1 } else { needed };
             current.filter(|it| !is_overfilled(it)).count().saturating_sub(needed)
         });
         of_lockds.into_iter().chain(of_stores).fold(self.standbys().count(), usize::min)

@@ -16,6 +16,7 @@ pub(crate) mod lockspace;
 #[cfg(test)]
 mod losses;
 mod node;
+pub(crate) mod notify;
 mod pool;
 pub(crate) mod repo;
 mod schedule;
@@ -25,6 +26,7 @@ mod store;
 mod tests;
 mod trash;
 pub(crate) mod value;
+pub(crate) mod view;
 mod volume;
 
 use std::ffi::OsString;
@@ -66,7 +68,7 @@ pub(crate) struct Cli {
     /// directory of the certificate authority. The default is ./csnap-data, or /run/csnap on an installed node where that
     /// does not exist. Another user's ./csnap-data is refused.
     #[arg(long, global = true, env = "CSNAP_DIR")]
-    dir: Option<PathBuf>,
+    pub(crate) dir: Option<PathBuf>,
     /// The pool to work on, as `csnap pool list` names it. The default is the cluster's first pool, `default`.
     #[arg(long, global = true, env = "CSNAP_POOL_NAME", value_name = "NAME")]
     pool_name: Option<String>,
@@ -75,6 +77,8 @@ pub(crate) struct Cli {
     pub(crate) json: bool,
     #[command(subcommand)]
     pub(crate) command: Command,
+    #[arg(skip)]
+    pub(crate) look: Option<view::Look>,
 }
 
 impl Cli {
@@ -87,6 +91,8 @@ impl Cli {
             | Command::Cert(_)
             | Command::Config(_)
             | Command::Health
+            | Command::Notify(_)
+            | Command::Report { .. }
             | Command::Metrics => false,
             Command::Lock(_) | Command::Kv(_) | Command::Lockd(_) | Command::Lockspace(_) => false,
             Command::Completions { .. } | Command::Manpages { .. } | Command::Web(_) => false,
@@ -99,11 +105,11 @@ impl Cli {
     }
 
     /// An empty variable counts as none.
-    fn pool_name(&self) -> Option<&str> {
+    pub(crate) fn pool_name(&self) -> Option<&str> {
         self.pool_name.as_deref().filter(|name| !name.is_empty())
     }
 
-    fn dir(&self) -> csnap::Result<PathBuf> {
+    pub(crate) fn dir(&self) -> csnap::Result<PathBuf> {
         let uses_dir = match &self.command {
             Command::Cluster(Cluster::Init { .. } | Cluster::Install { .. } | Cluster::Join { .. })
             | Command::Config(_)
@@ -322,8 +328,28 @@ pub(crate) enum Command {
     Health,
     /// Print the metrics of the cluster and of this host, in Prometheus's text format.
     Metrics,
-    /// Show the live activity of the volumes that this host exports; q quits.
+    /// Show the live activity of all volumes and replicas; q quits.
     Top,
+    /// Have problems reported by webhook, by mail or to a program.
+    ///
+    /// A problem that has lasted for 30 s is reported once, with its cure, and again each day and at its end. The receivers belong to the
+    /// cluster, so any host that survives can report.
+    #[command(subcommand)]
+    Notify(notify::Notify),
+    /// Write an archive with the configuration, health and logs of all hosts.
+    ///
+    /// It also has their versions and the history. It has no key, password or guest data, but it has the names and addresses of hosts and volumes. A host that is down is left out.
+    Report {
+        /// The file to create. The default is csnap-report-TIME.tar.zst in the current directory.
+        #[arg(long, value_name = "FILE")]
+        out: Option<PathBuf>,
+    },
+    /// Run a command for a user who may only look (started by the host daemon).
+    #[command(hide = true)]
+    ViewOnly {
+        #[arg(last = true)]
+        arguments: Vec<OsString>,
+    },
     /// Serve a read-only dashboard for a browser, until Ctrl-C.
     ///
     /// Prints the page's address, which has a secret token. Whoever knows it sees the names, labels and activity of all volumes.
@@ -471,7 +497,7 @@ pub(crate) fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli
     let json = arguments.iter().take_while(|word| *word != "--").any(|word| word == "--json");
     let cli = groups::grouped(Cli::command())
         .try_get_matches_from(arguments)
-        .and_then(|found| Cli::from_arg_matches(&found))
+        .and_then(|found| Ok(Cli { look: view::look(&found), ..Cli::from_arg_matches(&found)? }))
         .and_then(check);
     cli.map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp

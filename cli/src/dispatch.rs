@@ -15,8 +15,8 @@ use tokio::time::sleep;
 use crate::args::repo::BackupUse;
 use crate::args::{self, Command, Config, LockdUse, ServerUse};
 use crate::commands::{
-    attach, cert, check, cluster, config, du, guest, health, history, lockd, lockspace, manual, node, pool,
-    repo, salvage, schedule, snapshot, status, top, transfer, trash, volume, web,
+    attach, cert, check, cluster, config, du, guest, health, history, lockd, lockspace, manual, node, notify,
+    pool, repo, salvage, schedule, snapshot, status, top, transfer, trash, volume, web,
 };
 use crate::monitor::metrics;
 use crate::{daemon, output, stores};
@@ -42,6 +42,8 @@ pub(crate) fn run(dir: &Path, json: bool, command: Command) -> anyhow::Result<Ex
         Command::Cluster(args::Cluster::Recover { .. })
         | Command::Pool(args::Pool::List)
         | Command::Top
+        | Command::Notify(_)
+        | Command::Report { .. }
         | Command::Status { .. }
         | Command::Store(_)
         | Command::Repo(_) => block_on(dispatch(cluster, json, command))?,
@@ -64,7 +66,7 @@ fn name_other_pools(cluster: &Cluster, error: anyhow::Error) -> anyhow::Error {
 }
 
 /// Until it is done, or Ctrl-C.
-fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+pub(crate) fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     // Two threads: an import reads its file while the volume's own tasks go on.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.context("cannot start")?;
@@ -166,6 +168,19 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
         Command::Status { watch } => status::run(cluster, json, watch).await,
         Command::Metrics => output::print(&metrics::text(&Site::under(dir)?, dir).await?),
         Command::Top => top::run(dir, json).await,
+        Command::Notify(command) => notify::run(dir, json, command).await,
+        Command::Report { out } => {
+            let (file, missing) =
+                csnap_host::commands::report::write(dir, out, env!("CSNAP_VERSION")).await?;
+            let file = file.to_string_lossy();
+            missing.iter().for_each(|(node, why)| output::note(format_args!("{node} is left out: {why}")));
+            let missing = Vec::from_iter(missing.into_keys());
+            if json {
+                output::json(&json!({ "file": file, "missing": missing }))
+            } else {
+                output::print(&format!("wrote {file}\n"))
+            }
+        }
         Command::Node(command) => node::run(cluster, json, command).await,
         Command::Server(server) => match server.usage() {
             Ok(ServerUse::Action(action)) => node::server(cluster, json, action).await,
@@ -192,6 +207,7 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
         | Command::Kv(_)
         | Command::Health
         | Command::Web(_)
+        | Command::ViewOnly { .. }
         | Command::Up(_)
         | Command::Agent(_)
         | Command::Host(_)

@@ -14,6 +14,7 @@ mod reference;
 mod stores;
 mod supervisor;
 mod up;
+mod view;
 
 use std::process::ExitCode;
 
@@ -33,7 +34,7 @@ fn main() -> ExitCode {
     }
     let _ = csnap_admin::binary::path();
     csnap_admin::process::on_notice(|text| output::note(text));
-    let cli = match args::parse(std::env::args_os()) {
+    let cli = match args::parse(std::env::args_os()).and_then(view::unwrap) {
         Ok(cli) => cli,
         Err(code) => return code,
     };
@@ -50,6 +51,9 @@ fn main() -> ExitCode {
 }
 
 fn run(cli: Cli) -> anyhow::Result<ExitCode> {
+    if let Some(status) = view::run_elsewhere(&cli)? {
+        return Ok(status);
+    }
     let (dir, Cli { json, command, .. }) = (&cli.pool_dir()?, cli);
     if !command.is_daemon() {
         csnap_admin::lockds::trust_owners(dir);

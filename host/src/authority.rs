@@ -59,7 +59,8 @@ impl Directory {
         }
         let member = |host: Host| {
             let duties = cluster.addresses(&host).services().map(|service| (service, Duty::Active)).collect();
-            (host.name, Member { duties, ..Member::at(host.address) })
+            let is_witness = cluster.witnesses.contains(&host.name);
+            (host.name, Member { duties, is_witness, ..Member::at(host.address) })
         };
         Ok(Record {
             version: Version::default(),
@@ -73,6 +74,7 @@ impl Directory {
             replica_dir: cluster.replica_dir,
             settings: cluster.settings,
             tokens: [].into(),
+            invited_witnesses: [].into(),
             removed: [].into(),
             replicas: None,
             first_phase: Phase::Active,
@@ -158,6 +160,7 @@ impl Directory {
         self.import(record)?;
         (record.authority, record.authority_dir) = (node.clone(), self.path.clone());
         record.tokens.clear();
+        record.invited_witnesses.clear();
         let (epoch, format) = (record.version.epoch + 1, record.needed_format());
         record.version = Version { epoch, number: 0, nonce: getrandom::u32()?, format };
         Ok(())

@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use csnap_admin::{PoolName, fail};
-use csnap_proto::Role;
+use csnap_proto::{Name, Role};
 use csnap_transport::certificate::{Certificate, Roots, public_key};
 use csnap_transport::secret;
 use serde::{Deserialize, Serialize};
 
 use crate::core::host::Host;
-use crate::core::record::{Record, Settings};
+use crate::core::record::{Record, Settings, VOTERS};
 use crate::core::service::Service;
 use crate::machine::config;
 use crate::machine::files::{self, Addresses};
@@ -30,6 +30,8 @@ pub(crate) struct Shared {
     /// The hosts that have a replica, if they are not those that run lockd.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) replicas: Option<Vec<Host>>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) witnesses: Vec<Name>,
     #[serde(default, skip_serializing_if = "Settings::is_empty")]
     pub(crate) settings: Settings,
 }
@@ -48,6 +50,7 @@ impl Shared {
             replica_dir: record.replica_dir.clone(),
             replicas: Some(replicas).filter(|replicas| !replicas.is_empty() && *replicas != lockds),
             lockds,
+            witnesses: record.hosts(|member| member.is_witness).into_iter().map(|host| host.name).collect(),
             settings: record.settings.clone(),
         }
     }
@@ -59,7 +62,17 @@ impl Shared {
                 hosts.sort_by(|a, b| a.name.cmp(&b.name));
                 hosts
             });
-        Addresses { own: own.clone(), lockds, replicas, pool: PoolName::FIRST, slot: 0 }
+        let (has_tiebreak, is_witness) =
+            (lockds.len() >= VOTERS && replicas.len() == 2, self.witnesses.contains(&own.name));
+        Addresses {
+            own: own.clone(),
+            lockds,
+            replicas,
+            pool: PoolName::FIRST,
+            slot: 0,
+            has_tiebreak,
+            is_witness,
+        }
     }
 }
 

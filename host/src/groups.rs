@@ -190,7 +190,7 @@ async fn look_at_lockds(tls: &Tls, record: &Record) -> Option<Group> {
         Some((node_of(record, lockd)?, Seat { address: lockd.peer?.ip().to_string(), condition }))
     };
     let seats = gathered.members().iter().map(seat).collect::<Option<_>>()?;
-    Some(Group { seats, leader, quorum: gathered.voters().1 / 2 + 1 })
+    Some(Group { seats, leader, quorum: gathered.voters().1 / 2 + 1, has_failover: false })
 }
 
 pub(crate) fn of_stores(survey: &Survey) -> Option<Group> {
@@ -210,6 +210,7 @@ pub(crate) fn of_stores(survey: &Survey) -> Option<Group> {
         seats: survey.members().iter().map(seat).collect(),
         leader,
         quorum: survey.0.as_ref().ok()?.quorum,
+        has_failover: survey.has_failover(),
     })
 }
 

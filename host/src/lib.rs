@@ -5,6 +5,7 @@
 //! - `core`: the member record and the decisions about it, without I/O;
 //! - [`machine`]: one host's files and daemons;
 //! - [`ca`]: certificates; `bundle`, `token` and `plan`: what a new host is given; `authority`: the directory that signs for the members;
+//! - `notify`: the receivers of notifications, and how news gets to them;
 //! - `wire`: the host daemon's protocol; `groups`: the Raft groups of lockd and of the stores;
 //! - [`daemon`]: keeps the record on each host, and makes the host agree with it;
 //! - [`commands`]: what `csnap cluster` does.
@@ -20,6 +21,7 @@ mod core;
 pub mod daemon;
 mod groups;
 pub mod machine;
+mod notify;
 mod plan;
 mod token;
 mod wire;

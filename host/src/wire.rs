@@ -19,10 +19,12 @@ use tokio::time::timeout;
 
 use crate::core::changes::Change;
 use crate::core::host::Host;
+use crate::core::incidents::{News, Sight};
 use crate::core::record::{Pool, Record, Recovery, Settings, Version};
 use crate::core::service::Service;
 use crate::machine::address::resolve;
 use crate::machine::files::HOST_PORT;
+use crate::notify::Notifications;
 use crate::token::Secret;
 
 /// The record of a thousand hosts fits.
@@ -96,6 +98,14 @@ pub(crate) enum Request {
     Preview(Change),
     /// → The free space that a new replica of this pool would offer on the host.
     Room(PoolName),
+    /// The sender's receivers and incidents. → The host's, after it has merged the two.
+    MergeNotifications(Box<Notifications>),
+    /// Sends news from the host to this receiver.
+    Deliver(Name, News),
+    /// Runs a command that only looks. → Its [`Captured`](crate::machine::viewer::Captured) output.
+    View(Vec<String>),
+    /// → The host's [`Dossier`](crate::machine::dossier::Dossier).
+    Dossier,
 }
 
 impl Request {
@@ -108,6 +118,9 @@ impl Request {
             | Self::Preview(_)
             | Self::Prepare(_)
             | Self::Recover { .. }
+            | Self::Deliver(..)
+            | Self::View(_)
+            | Self::Dossier
             | Self::Join { .. } => Duration::from_secs(40),
             Self::CheckPool { .. } | Self::Room(_) => Duration::from_secs(20),
             _ => CONNECT_WITHIN,
@@ -134,6 +147,10 @@ pub(crate) struct Report {
     /// The pairs of hosts that it relays between.
     pub(crate) links_down: BTreeSet<[Name; 2]>,
     pub(crate) repositories: Option<BTreeMap<Name, RepositorySummary>>,
+    /// The hash of its receivers and incidents.
+    pub(crate) notifications: Option<String>,
+    /// Its last check of the health. It checks only while there are receivers.
+    pub(crate) sight: Option<Sight>,
 }
 
 /// A pool has only as much space as its smallest replica.

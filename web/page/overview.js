@@ -110,18 +110,37 @@ function hosts(pools) {
   const rows = (pools[0]?.hosts ?? []).map(({ name, state, lockd, has_authority }) => {
     /** @type {(pool: Pool) => Host | undefined} */
     const own = (pool) => pool.hosts.find((host) => host.name === name);
+    /** @type {(pool: Pool) => Pool["replicas"][number] | undefined} */
+    const replica = (pool) => pool.replicas.find((it) => it.node === name);
+    /** @type {(pool: Pool) => string | null} */
+    const disk = (pool) => {
+      const micros = replica(pool)?.disk_micros;
+      return typeof micros === "number" ? latency(micros) : null;
+    };
     return h(
       pools[0].is_current ? "tr" : "tr.stale",
       {},
       h("th", { scope: "row" }, name, has_authority && [" ", badge("authority")]),
       h("td", {}, state === "unknown" ? badge(state) : badge(state, state === "up" ? "ok" : "down")),
       inEachPool((pool) => own(pool)?.server),
-      inEachPool((pool) => pool.replicas.find((replica) => replica.node === name)?.state),
+      inEachPool((pool) => replica(pool)?.state),
+      inEachPool(disk),
       h("td", {}, lockd ?? faint("–")),
       h("td", {}, number(pools.reduce((sum, pool) => sum + (own(pool)?.attached ?? 0), 0))),
     );
   });
-  return card("Hosts", rows.length > 0 ? table("Hosts", headings("Host", "State", "Server", "Replica", "lockd", "Attached volumes"), rows) : faint("No host answers."));
+  const none = () => h("td", {}, faint("–"));
+  const witnesses = (pools[0]?.witnesses ?? []).map(({ name, state, lockd }) =>
+    h(
+      pools[0].is_current ? "tr" : "tr.stale",
+      {},
+      h("th", { scope: "row" }, name, " ", badge("witness")),
+      h("td", {}, badge(state, state === "up" ? "ok" : "down")),
+      [none(), none(), none(), h("td", {}, lockd ?? faint("–")), none()],
+    ),
+  );
+  const head = headings("Host", "State", "Server", "Replica", "Disk latency", "lockd", "Attached volumes");
+  return card("Hosts", rows.length > 0 ? table("Hosts", head, [...rows, ...witnesses]) : faint("No host answers."));
 }
 
 /** @type {(pools: Pool[]) => Element} */

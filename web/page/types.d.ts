@@ -33,7 +33,8 @@ interface Pool {
   is_current: boolean;
   severity: Severity;
   hosts: Host[];
-  replicas: { node: string; state: string; detail: string | null; refill: Progress | null }[];
+  witnesses: Pick<Host, "name" | "state" | "lockd">[];
+  replicas: { node: string; state: string; detail: string | null; disk_micros: number | null; refill: Progress | null }[];
   has_agent: boolean;
   is_answering: boolean;
   /** The server's last answer. */

@@ -1,6 +1,6 @@
 //! The data of the first page. `page/types.d.ts` describes it.
 
-use csnap::{Health, Node, Problem, Status};
+use csnap::{Health, Name, Node, Problem, Status};
 use csnap_admin::PoolName;
 use serde_json::{Value, json};
 
@@ -49,6 +49,7 @@ fn pool_json(name: PoolName, pool: &Pool, is_current: bool) -> Value {
         "is_current": is_current,
         "severity": health.severity().as_str(),
         "hosts": hosts.collect::<Value>(),
+        "witnesses": status.map(witnesses).unwrap_or_default(),
         "replicas": status.map(replicas).unwrap_or_default(),
         "has_agent": seen.as_ref().is_some_and(|seen| !seen.local.is_empty()),
         "is_answering": pool.is_answering(),
@@ -62,22 +63,25 @@ fn host(status: &Status, Node { name, state, agent, .. }: &Node, content: Option
         Some(agent) if agent.is_standby_ready => Some("standby"),
         _ => None,
     };
-    let lockd = status.daemons.lockds.as_ref().and_then(|lockds| {
-        lockds
-            .replicas()
-            .iter()
-            .find(|lockd| lockd.node.as_ref() == Some(name))
-            .map(|lockd| lockds.state(lockd))
-    });
     let volumes = content.into_iter().flat_map(|content| content.volumes.values());
     json!({
         "name": name,
         "state": state.as_str(),
         "server": server,
-        "lockd": lockd,
+        "lockd": lockd_of(status, name),
         "has_authority": status.daemons.hosts.authority.as_ref().is_some_and(|(host, _)| host == name),
         "attached": volumes.filter(|volume| volume.writers().any(|writer| writer.node == *name)).count(),
     })
+}
+
+fn lockd_of(status: &Status, host: &Name) -> Option<&'static str> {
+    let lockds = status.daemons.lockds.as_ref()?;
+    lockds.replicas().iter().find(|lockd| lockd.node.as_ref() == Some(host)).map(|lockd| lockds.state(lockd))
+}
+
+fn witnesses(status: &Status) -> Vec<Value> {
+    let witness = |(name, state): (&Name, csnap::NodeState)| json!({ "name": name, "state": state.as_str(), "lockd": lockd_of(status, name) });
+    status.witnesses().map(witness).collect()
 }
 
 fn replicas(status: &Status) -> Vec<Value> {
@@ -88,6 +92,7 @@ fn replicas(status: &Status) -> Vec<Value> {
             "node": member.node,
             "state": member.role.to_string(),
             "detail": survey.detail(member),
+            "disk_micros": survey.disk_micros(member),
             "refill": resync.map(|resync| json!({ "done_bytes": resync.done_bytes, "total_bytes": resync.total_bytes })),
         })
     });

@@ -194,7 +194,12 @@ impl AgentCore {
             self.members.overrule_better(self.priority);
         }
         if self.child.is_ready_standby() {
-            out.push(Output::Note(format!("this node's server is elected, term {term}")));
+            let why = if pinned {
+                "an operator has chosen it"
+            } else {
+                "the former server has handed over or is lost"
+            };
+            out.push(Output::Note(format!("this node's server is elected, term {term}, because {why}")));
             let patience = self.attempts.patience(!self.members.any_ready_without_trouble());
             self.attempts.begin(now);
             self.child.anoint(now, term, patience, out);

@@ -23,12 +23,20 @@ impl AgentCore {
             }
             return;
         }
-        if let Some(succession) = stopping.or(wished).or(better) {
+        let moves = [
+            (stopping, "this agent stops"),
+            (wished, "an operator has asked for it"),
+            (better, "that node has a higher priority"),
+        ];
+        if let Some((succession, why)) = moves.into_iter().find_map(|(it, why)| Some((it?, why))) {
             let successor = match &succession {
                 Succession::Open => "any ready node",
                 Succession::To { node, .. } => node.as_str(),
             };
-            out.push(Output::Note(format!("handing over the server of term {} to {successor}", reign.term)));
+            out.push(Output::Note(format!(
+                "handing over the server of term {} to {successor}, because {why}",
+                reign.term
+            )));
             reign.succession = Some(succession);
             self.child.drain(now, out);
         }

@@ -129,7 +129,15 @@ pub(super) fn quorum(seen: &Observation) -> Vec<Finding> {
     let mut away = lockds.replicas();
     away.retain(|it| it.voter && !it.reached && lockds.is_member(it.replica));
     away.retain(|it| it.node.as_ref().is_none_or(|node| !seen.is_lost(node)));
+    let hosts = &seen.status.daemons.hosts;
     let finding = |name: String| {
+        let is_named = |host: &Name| host.as_str() == name;
+        if hosts.witnesses.iter().any(is_named) && hosts.silent.iter().any(|(host, _)| is_named(host)) {
+            return warning(
+                format!("the witness {name} is down, so the loss of a server would stop all guests"),
+                Cure::csnap("start it; to replace it, see", "cluster token --help"),
+            );
+        }
         let cure = match seen.has_members() {
             true => Cure::program(format!("on {name}, run"), "systemctl restart csnap-lockd"),
             false => Cure::csnap("start it, or run", format!("lockd remove {name}")),
@@ -151,7 +159,11 @@ pub(super) fn links(seen: &Observation) -> Vec<Finding> {
 
 pub(super) fn members(seen: &Observation) -> Vec<Finding> {
     let hosts = &seen.status.daemons.hosts;
-    let silent = hosts.silent.iter().filter(|(name, _)| seen.agent_of(name).is_some()).map(|(name, why)| {
+    let runs = |name: &Name| {
+        let has_lockd = || seen.services_of(name).iter().any(|(_, answers)| *answers);
+        seen.agent_of(name).is_some() || hosts.witnesses.contains(name) && has_lockd()
+    };
+    let silent = hosts.silent.iter().filter(|(name, _)| runs(name)).map(|(name, why)| {
         warning(
             format!("the host daemon of {name} does not answer: {why}"),
             Cure::program(format!("open port 7004 on {name}, and there run"), "systemctl restart csnap-host"),

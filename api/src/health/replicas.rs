@@ -24,6 +24,12 @@ pub(super) fn replicas(seen: &Observation) -> Vec<Finding> {
         .map(|why| (Severity::Down, format!("{why}; guests wait"), survey.outage_cure(recover)));
     let mut found =
         Vec::from_iter(outage.into_iter().chain(counts(seen, survey)).chain(quorum_settings(survey)));
+    if survey.lacks_failover() && !seen.lacks_lock_quorum() {
+        found.push(warning(
+            "lockd does not know both replicas to be complete, so the loss of one can stop all guests",
+            "if this lasts, check that both stores reach the lockds, and see their logs",
+        ));
+    }
     // A replica that is away limits the pool's free space too.
     let known = survey.members().iter().filter_map(|member| member.replica.as_ref());
     for Replica { node, free_bytes, .. } in
@@ -47,6 +53,15 @@ pub(super) fn replicas(seen: &Observation) -> Vec<Finding> {
             };
             warning(format!("the replica of {node} is {}{detail}", member.role), cure)
         }));
+        found.extend(survey.slow_disk_micros(member).map(|micros| {
+            warning(
+                format!("the disk of {node}'s replica is slow: a write takes {}", text::latency(micros)),
+                Cure::csnap(
+                    format!("check that disk and its other users; to replace it on {node}, see"),
+                    "store move-disk --help",
+                ),
+            )
+        }));
         if member.replica.as_ref().is_some_and(|replica| replica.lost_blocks > 0) {
             found.push(warning(
                 format!("the replica of {node} has found blocks that no replica has intact"),
@@ -60,7 +75,7 @@ pub(super) fn replicas(seen: &Observation) -> Vec<Finding> {
 /// Too few replicas for the hosts, or too few lockds for the replicas.
 fn counts(seen: &Observation, survey: &Survey) -> Option<Finding> {
     let replicas = survey.members().len();
-    if (1..3).contains(&replicas) && seen.status.nodes.len() >= 3 {
+    if (1..3).contains(&replicas) && seen.status.nodes.len() >= 3 && !survey.has_witness() {
         let cure = match seen.has_members() {
             true => Cure::csnap("mount a disk on further hosts, and run", "cluster set-replicas 3"),
             false => Cure::csnap("add one; see", "store add --help"),

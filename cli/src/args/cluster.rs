@@ -39,6 +39,9 @@ pub(crate) enum Cluster {
         /// How long the hosts' certificates last, from 1m to 3650d. They are renewed in the last third of that time.
         #[arg(long, value_name = "DURATION", default_value = "730d", value_parser = seconds(60..=3650 * DAY_SECONDS, "1m to 3650d"))]
         certificate_lifetime: i64,
+        /// A third machine for two servers, so that either of those can fail. It needs no data disk, and runs no guests.
+        #[arg(long, value_name = "NAME=ADDRESS")]
+        witness: Option<Host>,
         /// Each host's node name, and its IP address or host name.
         #[arg(required = true, value_name = "NAME=ADDRESS")]
         hosts: Vec<Host>,
@@ -74,6 +77,10 @@ pub(crate) enum Cluster {
         /// The new host's node name, and its IP address or host name.
         #[arg(value_name = "NAME=ADDRESS")]
         host: Host,
+        /// Let the host join as a witness, so that either of two servers can fail. It needs no data disk, and runs no guests. To
+        /// replace a witness, let another join, and run `csnap cluster replace`.
+        #[arg(long)]
+        witness: bool,
         /// How long the token works, up to 7d.
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = seconds(1..=7 * DAY_SECONDS, "1s to 7d"))]
         expires: i64,
@@ -94,6 +101,7 @@ pub(crate) enum Cluster {
     /// Move the lockd and the replica of a living or dead host to another member.
     ///
     /// The old host stays a member, and keeps its guests. The change goes on if the command is interrupted. To give it up, remove the new host.
+    /// A witness takes only the lockd, so a pool of three replicas then has two.
     Replace {
         /// The host that has them now, or had them until it was removed.
         old: Name,

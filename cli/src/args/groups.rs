@@ -12,8 +12,8 @@ pub(crate) const GROUPS: [(&str, &[&str]); 8] = [
     (
         "Cluster",
         &[
-            "status", "health", "top", "web", "metrics", "cluster", "node", "server", "pool", "store",
-            "cert", "config",
+            "status", "health", "notify", "top", "web", "report", "metrics", "cluster", "node", "server",
+            "pool", "store", "cert", "config",
         ],
     ),
     ("Recovery", &["scrub", "check", "salvage"]),

@@ -74,6 +74,15 @@ pub(crate) enum StoreAction {
         #[command(flatten)]
         at: StoresAt,
     },
+    /// Move this host's replica to a new disk.
+    ///
+    /// Mount the disk first, and add it to /etc/fstab. The replica is filled from the others while guests run, so the old disk may be
+    /// dead. The only replica of a pool is copied instead, and its guests must be stopped. The old files stay.
+    MoveDisk {
+        /// The replica's new directory, which must be empty. It may be the present one, if a new disk is mounted there.
+        #[arg(value_name = "DIR")]
+        to: PathBuf,
+    },
     /// List the last entries of a replica's journal, with their states.
     ///
     /// An entry is `uncommitted` while it is only in the journal, `in-progress` while it is applied to the data files, then

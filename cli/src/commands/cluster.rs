@@ -17,16 +17,16 @@ use crate::output;
 
 pub(crate) async fn run(dir: &Path, json: bool, command: Cluster) -> anyhow::Result<()> {
     let (object, text) = match command {
-        Cluster::Init { pool, replicated, out, certificate_lifetime, hosts } => {
+        Cluster::Init { pool, replicated, out, certificate_lifetime, witness, hosts } => {
             let (is_replicated, pool) = (replicated.is_some(), pool.or(replicated).unwrap_or_default());
-            bundles(&init::init(&pool, is_replicated, &out, certificate_lifetime, hosts).await?)
+            bundles(&init::init(&pool, is_replicated, &out, certificate_lifetime, hosts, witness).await?)
         }
         Cluster::Add { host, out } => bundles(&init::add(dir, out, host)?),
         Cluster::Install { bundle, root } => {
             installed(&install::run(&bundle, root.as_deref()).await?, root.is_some())
         }
-        Cluster::Token { host, expires } => {
-            let (token, expiry) = members::token(dir, host, expires).await?;
+        Cluster::Token { host, witness, expires } => {
+            let (token, expiry) = members::token(dir, host, expires, witness).await?;
             (json!({ "token": token, "expires_ms": expiry * 1000 }), token)
         }
         Cluster::Join { token_file, root } => {
@@ -165,7 +165,7 @@ fn table(Members { authority, authority_dir, members, progress }: &Members) -> S
                 .filter(|all| !all.is_empty());
         let cells = known.into_iter().chain([
             row.lockd,
-            replicas.as_deref(),
+            replicas.as_deref().or(row.witness.then_some("witness")),
             row.version.as_deref(),
             expiry.as_deref(),
         ]);

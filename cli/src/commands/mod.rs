@@ -16,6 +16,7 @@ pub(crate) mod lockd;
 pub(crate) mod lockspace;
 pub(crate) mod manual;
 pub(crate) mod node;
+pub(crate) mod notify;
 pub(crate) mod pool;
 pub(crate) mod repo;
 pub(crate) mod salvage;

@@ -64,6 +64,7 @@ fn as_json(status: &Status) -> Value {
         "lockd": lockd,
         "stores": daemons.stores.as_ref().map(stores::as_json),
         "nodes": nodes_json(status),
+        "witnesses": status.witnesses().map(|(name, state)| json!({ "id": name, "state": state.as_str() })).collect::<Value>(),
         "server": server,
         "pool": pool,
         "survivable_host_losses": status.survivable_losses(),
@@ -140,8 +141,10 @@ pub(crate) fn summary(status: &Status) -> String {
         None if status.server.reason.is_some() => "unknown (no server is responding)".to_owned(),
         None => format!("unknown (the server did not answer within {} s)", Status::SERVER_WITHIN.as_secs()),
     };
+    let witnesses = status.witnesses().map(|(name, state)| format!("witness {name} {}\n", state.as_str()));
+    let witnesses = String::from_iter(witnesses);
     format!(
-        "lockd   {lockd}\n{}server  {}pool    {pool}\n",
+        "lockd   {lockd}\n{witnesses}{}server  {}pool    {pool}\n",
         stores.unwrap_or_default(),
         server_line(&status.server)
     )

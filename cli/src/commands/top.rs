@@ -1,4 +1,4 @@
-//! `csnap top`: the cluster's state, and the activity of the volumes that this host exports.
+//! `csnap top`: the cluster's state, and the activity of its volumes and disks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::IsTerminal;
@@ -7,12 +7,10 @@ use std::time::Duration;
 
 use csnap::Severity;
 use csnap::observation::{Observation, Site};
-use csnap_admin::exporters::exporter_stats;
 use csnap_admin::fail;
-use csnap_admin::text::size;
-use csnap_nbd_export::meter::Counts;
-use csnap_proto::{Name, Target};
-use futures_util::future::join_all;
+use csnap_admin::text::{latency, size};
+use csnap_host::commands::traffic::{self, ByNode, Traffic};
+use csnap_proto::Name;
 use ratatui::Frame;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -50,14 +48,15 @@ const COLUMNS: [(&str, u16); 7] = [
 #[derive(Default)]
 struct Activity {
     /// The last counters, and when they were read.
-    last: Option<(Instant, Vec<Counts>)>,
+    last: Option<(Instant, Traffic)>,
     /// How much each counter grew in a second since the counters before.
-    rates: Vec<Counts>,
+    rates: Traffic,
     /// Requests a second, newest first.
     history: VecDeque<u64>,
 }
 
-type Activities = BTreeMap<(Target, Name), Activity>;
+/// By the export's name and its node.
+type Activities = BTreeMap<(String, Name), Activity>;
 
 /// Gives the terminal back, however the command ends.
 struct Restore;
@@ -80,48 +79,55 @@ pub(crate) async fn run(dir: &Path, json: bool) -> anyhow::Result<()> {
             publish.send_replace(site.observe().await);
         }
     };
+    // A host that is down answers late, and must not hold up the keyboard.
+    let (count, counts) = mpsc::channel(1);
+    let measure = async {
+        let mut ticks = tokio::time::interval(SAMPLE_EVERY);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let began = ticks.tick().await.max(Instant::now());
+            let _ = count.send((began, traffic::of_pool(dir).await)).await;
+        }
+    };
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
-        ended = show(seen) => ended,
+        ended = show(seen, counts) => ended,
+        never = measure => never,
         never = observe => never,
         _ = terminate.recv() => Ok(()),
     }
 }
 
-async fn show(seen: watch::Receiver<Observation>) -> anyhow::Result<()> {
+async fn show(
+    seen: watch::Receiver<Observation>,
+    mut counts: mpsc::Receiver<(Instant, ByNode)>,
+) -> anyhow::Result<()> {
     let (mut terminal, _restore) = (ratatui::try_init()?, Restore);
     let (send, mut events) = mpsc::unbounded_channel();
     std::thread::spawn(move || while event::read().is_ok_and(|event| send.send(event).is_ok()) {});
     let mut activities = Activities::new();
-    let mut ticks = tokio::time::interval(SAMPLE_EVERY);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
+        terminal.draw(|frame| draw(frame, &seen.borrow(), &activities))?;
         tokio::select! {
-            _ = ticks.tick() => {
-                let agents = seen.borrow().status.daemons.agents.clone();
-                activities = sample(activities, &agents).await;
-            }
+            Some((now, counted)) = counts.recv() => activities = sample(activities, now, counted),
             event = events.recv() => match event {
                 Some(Event::Key(key)) if matches!((key.code, key.modifiers), (KeyCode::Char('q') | KeyCode::Esc, _) | (KeyCode::Char('c'), KeyModifiers::CONTROL)) => return Ok(()),
                 Some(_) => {}
                 None => return Ok(()),
             },
         }
-        terminal.draw(|frame| draw(frame, &seen.borrow(), &activities))?;
     }
 }
 
-async fn sample(mut before: Activities, agents: &[(Name, std::path::PathBuf)]) -> Activities {
+fn sample(mut before: Activities, now: Instant, counted: ByNode) -> Activities {
     let mut after = Activities::new();
-    let answers =
-        join_all(agents.iter().map(|(_, socket)| async { (exporter_stats(socket).await, Instant::now()) }))
-            .await;
-    for ((node, _), (stats, now)) in agents.iter().zip(answers) {
-        for export in stats.into_iter().flat_map(|stats| stats.exports) {
-            let key = (export.target, node.clone());
+    for (node, exports) in counted {
+        for counts in exports.into_iter().flat_map(BTreeMap::into_values) {
+            let (key, is_attached) = ((counts.export.clone(), node.clone()), counts.is_attached);
             let mut activity = before.remove(&key).unwrap_or_default();
-            activity.add(now, export.counts);
-            if export.is_attached || activity.history.iter().any(|requests| *requests > 0) {
+            activity.add(now, counts);
+            // A host of release 0.4 does not name its exports.
+            if !key.0.is_empty() && (is_attached || activity.history.iter().any(|requests| *requests > 0)) {
                 after.insert(key, activity);
             }
         }
@@ -130,44 +136,38 @@ async fn sample(mut before: Activities, agents: &[(Name, std::path::PathBuf)]) -
 }
 
 impl Activity {
-    fn add(&mut self, now: Instant, counts: Vec<Counts>) {
-        let Some((then, earlier)) = self.last.replace((now, counts.clone())) else { return };
+    fn add(&mut self, now: Instant, new: Traffic) {
+        let Some((then, old)) = self.last.replace((now, new.clone())) else { return };
         let millis = u64::try_from((now - then).as_millis()).unwrap_or(u64::MAX).max(1);
         // The counters of a new exporter start at 0.
-        let rate = |new: u64, old: u64| {
-            (new.checked_sub(old).unwrap_or(new).saturating_mul(1000) + millis / 2) / millis
+        let rate = |field: fn(&Traffic) -> u64| {
+            let grown = field(&new).checked_sub(field(&old)).unwrap_or(field(&new));
+            (grown.saturating_mul(1000) + millis / 2) / millis
         };
-        let rates = |(new, old): (Counts, Counts)| Counts {
-            requests: rate(new.requests, old.requests),
-            bytes: rate(new.bytes, old.bytes),
-            micros: rate(new.micros, old.micros),
-            ..new
+        self.rates = Traffic {
+            reads: rate(|it| it.reads),
+            writes: rate(|it| it.writes),
+            read_bytes: rate(|it| it.read_bytes),
+            written_bytes: rate(|it| it.written_bytes),
+            requests: rate(|it| it.requests),
+            micros: rate(|it| it.micros),
+            errors: new.errors,
+            ..Traffic::default()
         };
-        self.rates = counts.into_iter().zip(earlier).map(rates).collect();
-        self.history.push_front(self.rates.iter().map(|rates| rates.requests).sum());
+        self.history.push_front(self.rates.requests);
         self.history.truncate(HISTORY_MAX);
     }
 
     /// The cells after the node's. Errors are a total, and the latency is the mean.
     fn cells(&self) -> [String; 6] {
-        let of = |operation: &str| {
-            self.rates.iter().find(|rates| rates.operation == operation).cloned().unwrap_or_default()
-        };
-        let sum = |field: fn(&Counts) -> u64| self.rates.iter().map(field).sum::<u64>();
-        let latency = match sum(|rates| rates.micros).checked_div(sum(|rates| rates.requests)) {
-            None => "-".to_owned(),
-            Some(micros @ ..1000) => format!("{micros}µs"),
-            Some(micros @ ..1_000_000) => format!("{:.1}ms", micros as f64 / 1e3),
-            Some(micros) => format!("{:.1}s", micros as f64 / 1e6),
-        };
-        let (read, write) = (of("read"), of("write"));
+        let Traffic { reads, writes, read_bytes, written_bytes, requests, micros, errors, .. } = self.rates;
         [
-            read.requests.to_string(),
-            write.requests.to_string(),
-            size(read.bytes),
-            size(write.bytes),
-            latency,
-            sum(|rates| rates.errors).to_string(),
+            reads.to_string(),
+            writes.to_string(),
+            size(read_bytes),
+            size(written_bytes),
+            micros.checked_div(requests).map_or("-".to_owned(), latency),
+            errors.to_string(),
         ]
     }
 }
@@ -184,12 +184,16 @@ fn draw(frame: &mut Frame, seen: &Observation, activities: &Activities) {
     let mut rows: Vec<Vec<String>> = active
         .iter()
         .map(|((target, node), activity)| {
-            [target.to_string(), node.to_string()].into_iter().chain(activity.cells()).collect()
+            [target.clone(), node.to_string()].into_iter().chain(activity.cells()).collect()
         })
         .collect();
-    for volume in seen.status.volumes.iter().flatten().filter(|volume| {
-        !activities.keys().any(|(target, _)| target.volume == volume.name && target.snapshot.is_none())
-    }) {
+    for volume in seen
+        .status
+        .volumes
+        .iter()
+        .flatten()
+        .filter(|volume| !activities.keys().any(|(target, _)| target == volume.name.as_str()))
+    {
         let writer = volume.writers().next();
         rows.push(vec![
             volume.name.to_string(),
@@ -228,6 +232,12 @@ fn draw(frame: &mut Frame, seen: &Observation, activities: &Activities) {
 
 fn summary(seen: &Observation) -> Text<'static> {
     let mut text = Text::from(status::summary(&seen.status));
+    if let Some(stores) = &seen.status.daemons.stores {
+        let disks = stores.members().iter().map(|member| {
+            format!("{} {}", member.node, stores.disk_micros(member).map_or("-".to_owned(), latency))
+        });
+        text.push_line(format!("disks   {}", Vec::from_iter(disks).join(", ")));
+    }
     let problems = seen.health().problems;
     if problems.is_empty() {
         text.push_line(Line::from("health  ok").green());

@@ -110,6 +110,10 @@ impl Families {
                 *expiry as f64,
             );
         }
+        for (name, state) in status.witnesses() {
+            let is_up = flag(state == csnap::NodeState::Up);
+            self.gauge("witness_up", "Whether the witness answers.", &[("node", name.as_str())], is_up);
+        }
         let has_leader = status
             .daemons
             .lockds
@@ -156,6 +160,12 @@ impl Families {
                 &[node],
                 member.lag_entries as f64,
             );
+            if let Some(disk) = stores.vitals(member).map(|vitals| vitals.disk) {
+                let help = "Writes to the replica's journal.";
+                self.counter("store_disk_writes_total", help, &[node], disk.writes as f64);
+                let help = "The time that the replica's disk took for those writes.";
+                self.counter("store_disk_write_seconds_total", help, &[node], seconds(disk.micros));
+            }
             let Some(replica) = &member.replica else { continue };
             let left =
                 replica.resync.map_or(0, |resync| resync.total_bytes.saturating_sub(resync.done_bytes));

@@ -9,6 +9,7 @@ use csnap_admin::fail;
 use csnap_admin::store_orders::{ORDER_WITHIN, add, order};
 use csnap_admin::stores::{Line, Stores, Survey};
 use csnap_admin::text::size;
+use csnap_host::commands::disk::{self, Moved};
 use csnap_proto::Name;
 use csnap_store::message::{MemberView, Order, Response, Role};
 use serde_json::{Value, json};
@@ -21,6 +22,15 @@ pub(crate) async fn run(dir: &Path, json: bool, action: StoreAction) -> anyhow::
     let at = match action {
         StoreAction::Recover { node, config, yes, dry_run } => {
             return recover::run(dir, json, &node, config, crate::args::consent::of(yes, dry_run)).await;
+        }
+        StoreAction::MoveDisk { to } => {
+            let Moved { node, from, to } = disk::move_to(dir, &to).await?;
+            let [from, to] = [from, to].map(|dir| dir.to_string_lossy().into_owned());
+            let rest = if from == to { String::new() } else { format!("; {from} is no longer used") };
+            return match json {
+                true => output::json(&json!({ "node": node, "from": from, "to": to })),
+                false => output::print(&format!("the replica of {node} is complete in {to}{rest}\n")),
+            };
         }
         StoreAction::Show { ref at }
         | StoreAction::Add { ref at, .. }
@@ -57,7 +67,9 @@ pub(crate) async fn run(dir: &Path, json: bool, action: StoreAction) -> anyhow::
         }
         StoreAction::Journal { node, count, .. } => journal(&survey, node, count, json).await,
         StoreAction::Scrub { .. } => scrub::run(&survey, json).await,
-        StoreAction::Recover { .. } => unreachable!("it needs no running store"),
+        StoreAction::Recover { .. } | StoreAction::MoveDisk { .. } => {
+            unreachable!("it needs no running store")
+        }
     }
 }
 
@@ -85,6 +97,7 @@ pub(crate) fn as_json(survey: &Survey) -> Value {
             "copied_bytes": replica.map(|replica| replica.copied_bytes),
             "repaired_blocks": replica.map(|replica| replica.repaired_blocks),
             "lost_blocks": replica.map(|replica| replica.lost_blocks),
+            "disk_latency_us": survey.disk_micros(member),
             "files": upkeep.map(|upkeep| upkeep.files.0),
             "sessions": upkeep.map(|upkeep| upkeep.sessions.0),
             "scrubbing": upkeep.map(|upkeep| upkeep.is_scrubbing),
@@ -96,6 +109,7 @@ pub(crate) fn as_json(survey: &Survey) -> Value {
         "leader": survey.leader().map(|leader| &leader.node),
         "term": view.map(|view| view.term),
         "quorum": view.map(|view| view.quorum),
+        "witnessed": survey.has_failover(),
         "reason": survey.outage(),
         "members": survey.members().iter().map(member).collect::<Vec<_>>(),
     })

@@ -29,13 +29,18 @@ pub enum Parameter {
 }
 
 impl FenceConfig {
-    /// Whether a parameter holds a secret itself, as `password` does and `password_script` does not.
+    /// Whether any parameter [is secret](Self::is_secret).
     #[must_use]
     pub fn has_secret(&self) -> bool {
-        self.parameters.keys().map(|name| name.to_lowercase()).any(|name| {
-            ["pass", "secret", "token", "key", "community"].iter().any(|word| name.contains(word))
-                && !["script", "file", "path"].iter().any(|ending| name.ends_with(ending))
-        })
+        self.parameters.keys().any(|name| Self::is_secret(name))
+    }
+
+    /// Whether a parameter holds a secret itself, as `password` does and `password_script` does not.
+    #[must_use]
+    pub fn is_secret(name: &str) -> bool {
+        let name = name.to_lowercase();
+        ["pass", "secret", "token", "key", "community"].iter().any(|word| name.contains(word))
+            && !["script", "file", "path"].iter().any(|ending| name.ends_with(ending))
     }
 
     /// Each parameter must stay one line of the agent's input.

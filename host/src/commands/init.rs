@@ -26,11 +26,23 @@ pub async fn init(
     is_replicated: bool,
     out: &Path,
     certificate_seconds: i64,
-    hosts: Vec<Host>,
+    mut hosts: Vec<Host>,
+    witness: Option<Host>,
 ) -> anyhow::Result<Bundles> {
     if is_replicated && !pool.is_absolute() {
         fail!(Invalid, "--replicated needs the absolute path of a directory on the hosts");
     }
+    match (&witness, hosts.len()) {
+        (Some(_), 1) => {
+            fail!(Invalid, "a witness needs two servers; name both, or add it later with csnap cluster token")
+        }
+        (Some(_), 3..) => {
+            fail!(Invalid, "three hosts need no witness; leave --witness out, or name only two servers")
+        }
+        _ => {}
+    }
+    let (servers, witnesses) = (hosts.clone(), Vec::from_iter(witness.iter().map(|host| host.name.clone())));
+    hosts.extend(witness);
     hosts.iter().enumerate().try_for_each(|(nth, host)| check_new(&hosts[..nth], host))?;
     let pool = pool::absolute(pool)?;
     let pool_text = location_text(&pool)?;
@@ -53,7 +65,7 @@ pub async fn init(
         .create(out)
         .with_context(|| format!("cannot create {}", out.display()))?;
     let lockds = hosts[..if hosts.len() >= VOTERS { VOTERS } else { 1 }].to_vec();
-    let replicas = hosts[..hosts.len().min(VOTERS)].to_vec();
+    let replicas = servers[..servers.len().min(VOTERS)].to_vec();
     let (pool, pool_id, replica_dir) = if is_replicated {
         (files::replicated_pool(&replicas, 0), String::new(), Some(pool_text.to_owned()))
     } else {
@@ -66,8 +78,9 @@ pub async fn init(
         (pool_text.to_owned(), pool_id, None)
     };
     let replicas = Some(replicas).filter(|replicas| is_replicated && *replicas != lockds);
-    let cluster = Shared { pool, pool_id, lockds, replica_dir, replicas, settings: Settings::new() };
-    let authority = hosts.iter().find(|host| host.is_this_machine()).map(|host| host.name.clone());
+    let cluster =
+        Shared { pool, pool_id, lockds, replica_dir, replicas, witnesses, settings: Settings::new() };
+    let authority = servers.iter().find(|host| host.is_this_machine()).map(|host| host.name.clone());
     let plan = Plan { format: FORMAT, hosts, authority, certificate_seconds, cluster };
     ca::create_authority(out, &"csnap".parse()?, AUTHORITY_DAYS)?;
     let bundles =
@@ -75,13 +88,13 @@ pub async fn init(
     plan.write(out)?;
     if plan.authority.is_none() {
         notice(format_args!(
-            "this machine is none of the hosts; for tokens and renewals, copy {} to one, and run csnap cluster set-authority there",
+            "this machine is none of the servers; for tokens and renewals, copy {} to one, and run csnap cluster set-authority there",
             out.display()
         ));
     }
     if plan.hosts.len() == 2 {
         notice(format_args!(
-            "with two hosts only {} runs lockd, and no server can take over while it is down",
+            "with two hosts only {} runs lockd, and no server can take over while it is down; a third machine corrects that, with csnap cluster token --witness",
             plan.hosts[0].name
         ));
     }

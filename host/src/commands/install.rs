@@ -57,7 +57,7 @@ pub async fn run(bundle: &Path, root: Option<&Path>) -> anyhow::Result<Started> 
         replica_dir::check_reserves_space(&dir)?;
     }
     prepare_host(&bundle.host, &bundle.cluster, &manager).await?;
-    if !files::config(&layout, "agent").exists() {
+    if !files::config(&layout, "agent").exists() && !layout.is_witness() {
         // The record may have newer addresses than the bundle.
         Applied { addresses: Some(addresses), ..Applied::read(&layout) }.write(&layout)?;
     }
@@ -77,7 +77,8 @@ pub async fn run(bundle: &Path, root: Option<&Path>) -> anyhow::Result<Started> 
     }
     let founders = bundle.cluster.addresses(&bundle.host);
     let is_serving = reach::wait_for_cluster(&Local::new(&layout.run)?, &founders).await;
-    let daemons = services.iter().map(|service| service.daemon()).chain(["agent".to_owned()]).collect();
+    let last = if founders.is_witness { "host" } else { "agent" };
+    let daemons = services.iter().map(|service| service.daemon()).chain([last.to_owned()]).collect();
     Ok(Started { node: bundle.host.name, layout, daemons, how, is_serving })
 }
 
@@ -87,8 +88,9 @@ pub(crate) async fn prepare_host(host: &Host, cluster: &Shared, manager: &Manage
     let template = Template { layout, addresses: &cluster.addresses(host), settings: &cluster.settings };
     let file = files::config(layout, "agent");
     NodeConfig::parse(&Hosts::default().resolve_in(&template.agent(&cluster.pool, false), &file)?, &file)?;
-    let is_unused = cluster.replica_dir.is_none() && shared_pool::check(pool, &cluster.pool_id).await?;
-    if let Some((uid, gid)) = manager.create_account().await?.filter(|_| is_directory(pool)) {
+    let uses_pool = cluster.replica_dir.is_none() && !template.addresses.is_witness;
+    let is_unused = uses_pool && shared_pool::check(pool, &cluster.pool_id).await?;
+    if let Some((uid, gid)) = manager.create_account().await?.filter(|_| uses_pool && is_directory(pool)) {
         shared_pool::give(pool, is_unused, uid, gid)?;
     }
     std::fs::create_dir_all(&layout.config)
@@ -119,13 +121,17 @@ pub(crate) async fn unpack(
         manager.set_up(service, &manager.dir_of(service, cluster.replica_dir.as_deref()), &template).await?;
         config::check(&files::config(layout, &service.daemon()))?;
     }
-    if is_directory(Path::new(&cluster.pool)) {
-        manager.wait_for_mount("agent", Path::new(&cluster.pool)).await?;
+    if template.addresses.is_witness {
+        files::write_witness_file(layout, &bundle.host)?;
+    } else {
+        if is_directory(Path::new(&cluster.pool)) {
+            manager.wait_for_mount("agent", Path::new(&cluster.pool)).await?;
+        }
+        shared_pool::remember(layout, &cluster.pool_id)?;
+        // The operator may add a fence agent's password.
+        write(&files::config(layout, "agent"), &template.agent(&cluster.pool, account.is_some()), DAEMONS)?;
+        config::check(&files::config(layout, "agent"))?;
     }
-    shared_pool::remember(layout, &cluster.pool_id)?;
-    // The operator may add a fence agent's password.
-    write(&files::config(layout, "agent"), &template.agent(&cluster.pool, account.is_some()), DAEMONS)?;
-    config::check(&files::config(layout, "agent"))?;
     write(&files::config(layout, "host"), &template.tls(Role::Operator), PUBLIC)?;
     manager.start().await
 }
@@ -190,7 +196,11 @@ fn check_not_another_node(bundle: &Bundle, layout: &Installed) -> anyhow::Result
         .transpose()?;
     // Revocation lists may have been appended to either.
     let authority = bundle.ca.split_inclusive("-----END CERTIFICATE-----").next().unwrap_or_default();
-    if node.is_some_and(|node| node != host.name) || (ca.exists() && !config::read(&ca)?.contains(authority))
+    let is_other_witness =
+        layout.is_witness() && !files::credential(&layout.config, Role::Node, &host.name, "key").exists();
+    if is_other_witness
+        || node.is_some_and(|node| node != host.name)
+        || (ca.exists() && !config::read(&ca)?.contains(authority))
     {
         fail!(
             Exists,

@@ -16,7 +16,7 @@ use super::{install, members, reach};
 use crate::bundle::{Bundle, Credentials, FORMAT, Shared};
 use crate::ca;
 use crate::core::changes::Change;
-use crate::core::record::{ROLES, Record, newest};
+use crate::core::record::{ROLES, Record, VOTERS, newest};
 use crate::core::service::Service;
 use crate::machine::applied::Applied;
 use crate::machine::files::{self, ADMINISTRATOR, PUBLIC};
@@ -100,6 +100,7 @@ pub async fn run(token_file: &Path, root: Option<&Path>) -> anyhow::Result<(Name
         .into_iter()
         .chain(further.map(|pool| Change::FillPool(pool, host.name.clone())))
     {
+        let mut is_refused = true;
         if let Err(refusal) = local.check_space(&fill, Consent::Withheld).await {
             let pool = if let Change::FillPool(pool, _) = fill { pool } else { PoolName::FIRST };
             let losses = Vec::from_iter(csnap::Error::from(refusal).losses().iter().map(ToString::to_string));
@@ -115,11 +116,18 @@ pub async fn run(token_file: &Path, root: Option<&Path>) -> anyhow::Result<(Name
                 "warning: the cluster still has too few lockds or replicas: {}; then repeat this command",
                 one_line(&error)
             ));
+        } else {
+            is_refused = false;
         }
         record = local.wait_and_name_blocked_ports(&fill).await?;
+        if is_refused && matches!(fill, Change::Fill(_)) {
+            record = serve_as_witness(&local, record).await?;
+        }
     }
     super::repositories::share(&layout.run).await;
-    reach::wait_until_serving(&Cluster::new(&layout.run)).await;
+    if !layout.is_witness() {
+        reach::wait_until_serving(&Cluster::new(&layout.run)).await;
+    }
     let dirs = record.services().into_iter().filter_map(|service| manager.dir_in(&record, service).ok());
     for dir in dirs {
         for kept in replica_dir::kept_aside(&dir) {
@@ -130,6 +138,23 @@ pub async fn run(token_file: &Path, root: Option<&Path>) -> anyhow::Result<(Name
         }
     }
     Ok((host.name.clone(), layout, members::duties(record.member(&host.name)?)))
+}
+
+/// A third host that can hold no replica can still run the third lockd.
+async fn serve_as_witness(local: &Local, record: Record) -> anyhow::Result<Record> {
+    let hosts = record.keepers(Service::STORE);
+    if hosts.len() != 2 || record.keepers(Service::Lockd).len() >= VOTERS {
+        return Ok(record);
+    }
+    let count = record.live_pool(PoolName::FIRST)?.replicas;
+    let record = local.change(&Change::SetReplicas { pool: PoolName::FIRST, count, hosts }).await?;
+    if record.has_tiebreak(PoolName::FIRST) {
+        notice(format_args!(
+            "without a replica, {} serves as the witness of the other two, so either of those can fail; a machine that is to run no guests can join with csnap cluster token --witness instead",
+            local.node
+        ));
+    }
+    Ok(record)
 }
 
 async fn redeem(token: &Token, keys: &Keys, is_trial: bool) -> anyhow::Result<Record> {
@@ -175,6 +200,7 @@ async fn former_node(manager: &Manager, token: &Token, record: &Record) -> anyho
         files::text(file).parse::<toml::Table>().ok()?.get("node")?.as_str()?.parse::<Name>().ok()
     };
     let node = node_in(&agent)
+        .or_else(|| node_in(&files::config(&layout, "lockd")))
         .or_else(|| node_in(&agent.with_added_extension("retired")))
         .unwrap_or(token.host.name.clone());
     let is_same_cluster = Roots::parse(&files::text(&ca))
@@ -231,5 +257,7 @@ async fn forget_former_node(manager: &Manager, node: &Name, inherited: &[Service
     let credentials = ROLES.into_iter().flat_map(|role| {
         ["key", "pem"].map(|extension| files::credential(&layout.config, role, node, extension))
     });
-    credentials.chain([layout.record_file()]).try_for_each(|file| files::set_aside(&file, "retired"))
+    credentials
+        .chain([layout.record_file(), layout.witness_file()])
+        .try_for_each(|file| files::set_aside(&file, "retired"))
 }

@@ -66,6 +66,14 @@ impl Local {
         }
     }
 
+    /// For a command that needs this host's agent.
+    pub(super) fn check_is_server(&self) -> anyhow::Result<()> {
+        if self.layout.is_witness() {
+            fail!(Invalid, "{} is a witness; run the command on a server", self.node);
+        }
+        Ok(())
+    }
+
     pub(super) fn own_host(&self) -> Host {
         let address = files::loopback_address(&self.layout).unwrap_or([127, 0, 0, 1].into()).to_string();
         Host { name: self.node.clone(), address }
@@ -197,7 +205,10 @@ impl Local {
         let is_whole = |status: csnap::Status| {
             status.server.state == ServerState::Serving && status.nodes.iter().all(is_back)
         };
-        while Instant::now() < until && !cluster.node_status().await.is_ok_and(is_whole) {
+        while Instant::now() < until
+            && !self.layout.is_witness()
+            && !cluster.node_status().await.is_ok_and(is_whole)
+        {
             sleep(LOOK_EVERY).await;
         }
     }

@@ -20,23 +20,27 @@ use crate::core::record::{Duty, Member, Record, VOTERS};
 use crate::core::service::Service;
 use crate::machine::address;
 use crate::token::{self, Token};
-use crate::wire::Request;
+use crate::wire::{Overview, Request};
 use crate::{authority, ca, groups};
 
 /// An agent reports its dead server to the next one at once, and again every 0.5 s.
 const REPORTS_WITHIN: Duration = Duration::from_secs(2);
 
 /// Returns the token, and its expiry in seconds since 1970.
-pub async fn token(dir: &Path, host: Host, seconds: i64) -> anyhow::Result<(String, i64)> {
+pub async fn token(dir: &Path, host: Host, seconds: i64, is_witness: bool) -> anyhow::Result<(String, i64)> {
     let (local, secret) = (without(dir, &host.name).await?, draw());
     local
         .ask_authority::<()>(&Request::Change(Change::Invite {
             host: host.clone(),
             hash: token::hash(&secret),
             seconds,
+            is_witness,
         }))
         .await?;
-    let record = local.record()?;
+    let Overview { record, .. } = local.ask_authority(&Request::Overview).await?;
+    if is_witness && !record.invited_witnesses.contains(&host.name) {
+        fail!(Invalid, "{} runs an older release; install this one on every host first", record.authority);
+    }
     if record.members.contains_key(&host.name) {
         notice(format_args!(
             "{} is a member, and the join fences it; use the token only if its former system is erased or powered off",
@@ -63,6 +67,7 @@ pub async fn remove(dir: &Path, name: &Name) -> anyhow::Result<()> {
     if *name == local.node {
         fail!(Invalid, "{name} cannot remove itself; run the command on a host that stays");
     }
+    local.check_is_server()?;
     let before = local.record()?;
     let is_active = |service: &Service| {
         before.members.get(name).is_some_and(|it| it.duty(*service) == Some(Duty::Active))
@@ -82,7 +87,8 @@ pub async fn remove(dir: &Path, name: &Name) -> anyhow::Result<()> {
     tokio::time::sleep(Duration::from_secs(1)).await;
     for service in record.services() {
         let [had, left] = [&before, &record].map(|record| record.keepers(service).len());
-        if left < had.min(VOTERS) {
+        let has_failover = service != Service::Lockd && left == 2 && record.has_tiebreak(service.pool());
+        if left < had.min(VOTERS) && !has_failover {
             notice(format_args!(
                 "with {left} of {VOTERS} {service}s left, the loss of a host can stop all guests; let a host join, or if another member has a disk, run csnap cluster set-replicas {VOTERS}"
             ));
@@ -147,6 +153,8 @@ async fn scrub_before_removal(record: &Record, pool: PoolName, name: &Name) -> a
 pub(super) fn duties(member: &Member) -> String {
     let each = Vec::from_iter(member.services().map(|service| format!("a {service}")));
     match &each[..] {
+        [] if member.is_witness => "no lockd, because it would not be the third".to_owned(),
+        _ if member.is_witness => "a lockd, as a witness".to_owned(),
         [] => "an agent only".to_owned(),
         [only] => only.clone(),
         [first @ .., last] => format!("{} and {last}", first.join(", ")),
@@ -158,6 +166,12 @@ async fn without(dir: &Path, lost: &Name) -> anyhow::Result<Local> {
     let local = Local::new(dir)?;
     let record = local.record()?;
     if record.authority == *lost && local.has_lost_authority(&record).await? {
+        if record.is_witness(&local.node) {
+            fail!(
+                Unavailable,
+                "{lost} has the authority, and does not answer; run the command on another server"
+            );
+        }
         notice(format_args!("{lost} has the authority, and does not answer; {} takes it", local.node));
         set_authority(dir, None).await?;
     }

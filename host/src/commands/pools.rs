@@ -45,6 +45,7 @@ pub async fn add(
     hosts: Vec<Name>,
 ) -> anyhow::Result<Vec<Name>> {
     let local = Local::new(dir)?;
+    local.check_is_server()?;
     if is_replicated && !place.is_absolute() {
         fail!(Invalid, "--replicated needs the absolute path of a directory on the hosts");
     }
@@ -167,7 +168,7 @@ pub fn check_move_of_lead(dir: &Path, survey: &Survey, to: &Name) -> anyhow::Res
     match fixed().filter(|leader| leader != to) {
         Some(leader) => fail!(
             Invalid,
-            "{to} cannot lead: of two replicas, the one beside the only lockd leads, on {leader}; first let a third host join"
+            "{to} cannot lead: of two replicas, the one beside the only lockd leads, on {leader}; first add a third lockd, as with csnap cluster token --witness"
         ),
         None => Ok(()),
     }

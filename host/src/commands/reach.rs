@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::local::{LOOK_EVERY, Local};
+use super::view;
 use crate::core::host::Host;
 use crate::core::record::State;
 use crate::machine::address::listens;
@@ -27,7 +28,9 @@ pub(super) async fn wait_for_cluster(local: &Local, founders: &Addresses) -> boo
     others.retain(|other| other != own);
     let silent = tell_blocked_ports(local, own, &others).await;
     let cluster = Cluster::new(&local.layout.run);
-    if silent.is_empty() {
+    if silent.is_empty() && founders.is_witness {
+        return wait_until_servers_serve(local).await;
+    } else if silent.is_empty() {
         let is_serving = wait_until_serving(&cluster).await;
         if is_serving
             && forget_early_failures(local, &cluster, &[&others[..], std::slice::from_ref(own)].concat())
@@ -46,6 +49,19 @@ pub(super) async fn wait_for_cluster(local: &Local, founders: &Addresses) -> boo
         ));
     }
     is_serving
+}
+
+/// A witness has no agent, so it asks the servers.
+async fn wait_until_servers_serve(local: &Local) -> bool {
+    let until = Instant::now() + SERVES_WITHIN;
+    loop {
+        let health = view::ask_a_server(local, vec!["health".to_owned()]).await;
+        let is_serving = health.is_ok_and(|health| health.status < Severity::Down as u8);
+        if is_serving || Instant::now() > until {
+            return is_serving;
+        }
+        sleep(LOOK_EVERY).await;
+    }
 }
 
 /// Servers that started early have failed for want of the pool, and health would say so for minutes. Returns whether agents restart.

@@ -33,6 +33,9 @@ pub async fn prepare(dir: &Path, node: Option<Name>) -> anyhow::Result<Readiness
     let local = Local::new(dir)?;
     let (record, node) = (local.record()?, node.unwrap_or(local.node.clone()));
     record.member(&node)?;
+    if node != local.node {
+        local.check_is_server()?;
+    }
     let (groups, mut pools) =
         (groups::look_patiently(&local.tls, &record).await, Cluster::new(&local.layout.run).pools());
     // A pool that has waited for its mount since the boot has neither a server nor guests here.
@@ -85,7 +88,8 @@ async fn move_lead(
     service: Service,
     group: &Group,
 ) -> anyhow::Result<Option<String>> {
-    let Some(to) = group.ready().find(|other| **other != group.leader) else { return Ok(None) };
+    let others = group.ready().filter(|other| **other != group.leader);
+    let Some(to) = others.min_by_key(|other| record.is_witness(other)) else { return Ok(None) };
     groups::move_lead(&local.tls, record, service, to)
         .await
         .with_context(|| format!("cannot let the {service} of {to} lead"))?;

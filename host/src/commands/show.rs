@@ -30,6 +30,7 @@ pub struct Row {
     pub node: Name,
     pub address: String,
     pub state: &'static str,
+    pub witness: bool,
     pub lockd: Option<&'static str>,
     pub replica: Option<&'static str>,
     /// Its replicas of the further pools.
@@ -76,6 +77,7 @@ fn row(name: &Name, member: &Member, report: Option<&Report>) -> Row {
             (State::Joined, None) => "down",
             (State::Absent, None) => "absent",
         },
+        witness: member.is_witness,
         lockd: duty(Service::Lockd),
         replica: duty(Service::STORE),
         pools: member

@@ -9,7 +9,7 @@ use csnap_proto::Name;
 use futures_util::future::join_all;
 
 use super::local::Local;
-use crate::core::record::State;
+use crate::core::record::Member;
 pub use crate::machine::traffic::Traffic;
 use crate::machine::traffic::{self, ByExport};
 use crate::wire::Request;
@@ -23,7 +23,7 @@ pub async fn of_pool(dir: &Path) -> ByNode {
     {
         let request = Request::Traffic(Cluster::new(dir).own_pool());
         let ask = async |host: crate::Host| (host.name.clone(), local.client.ask(&host, &request).await.ok());
-        let hosts = record.hosts(|member| member.state == State::Joined);
+        let hosts = record.hosts(Member::is_server);
         return join_all(hosts.into_iter().map(ask)).await.into_iter().collect();
     }
     // An exporter serves its guests while its agent is frozen, so the agent is asked only if its node's name is not known.

@@ -15,7 +15,7 @@ use csnap_store::message::Role;
 use tokio::time::{Instant, sleep};
 
 use super::local::{LOOK_EVERY, Local, patiently};
-use crate::core::record::{Member, Record, State};
+use crate::core::record::{Member, Record};
 use crate::core::service::{Service, daemon_of};
 use crate::groups;
 use crate::wire::{Report, Request};
@@ -59,6 +59,7 @@ pub async fn run(
     mut on_restart: impl FnMut(&Name, &str) -> anyhow::Result<()>,
 ) -> anyhow::Result<String> {
     let (local, mut restarted) = (Local::new(dir)?, Vec::<Process>::new());
+    local.check_is_server()?;
     // Retried as one, because an interrupted run may have begun a restart that ends a process in between.
     let look = async |restarted: Option<&Process>| {
         let mut statuses = Statuses::new();
@@ -102,7 +103,7 @@ async fn within<T>(time: Duration, attempt: impl AsyncFn() -> anyhow::Result<T>)
 /// The version that is installed on all hosts.
 async fn common_release(local: &Local, status: &Status) -> anyhow::Result<String> {
     let (record, mut releases) = (local.record()?, BTreeMap::new());
-    for node in status.nodes.iter().map(|node| &node.name) {
+    for node in status.nodes.iter().map(|node| &node.name).chain(&status.daemons.hosts.witnesses) {
         let report = local.client.ask::<Report>(&record.host(node)?, &Request::Report).await;
         let release = report.with_context(|| format!("install the new version on {node} too"))?.release;
         releases.insert(release.with_context(|| format!("the new binary on {node} does not start"))?, node);
@@ -130,9 +131,7 @@ async fn whole(cluster: &Cluster, record: &Record, restarted: Option<&Process>) 
     let (lockds, stores) = (&status.daemons.lockds, &status.daemons.stores);
     let problem = if let Some(host) = record.hosts(Member::is_changing).pop() {
         format!("a change of {} is in progress", host.name)
-    } else if let Some(host) =
-        record.hosts(|member| member.state == State::Joined).iter().find(|host| !has_exporter(&host.name))
-    {
+    } else if let Some(host) = record.hosts(Member::is_server).iter().find(|host| !has_exporter(&host.name)) {
         format!("{} is down, or has no exporter", host.name)
     } else if let Some(lockds) = lockds.as_ref().filter(|lockds| {
         lockds.leader().is_none()
@@ -146,6 +145,8 @@ async fn whole(cluster: &Cluster, record: &Record, restarted: Option<&Process>) 
         format!("a replica is down or behind: {}", csnap_admin::stores::summary(stores))
     } else if let Some(full) = stores.iter().flat_map(Survey::members).find(|one| is_overfilled(one)) {
         format!("the disk of {}'s replica is full, so no other replica can restart", full.node)
+    } else if stores.as_ref().is_some_and(Survey::lacks_failover) {
+        "lockd does not know both replicas to be complete yet".to_owned()
     } else if status.pool.is_none() {
         "no server answers".to_owned()
     } else if let Some(old) = restarted.filter(is_old) {
@@ -188,7 +189,8 @@ async fn first_outdated(local: &Local, statuses: &Statuses) -> anyhow::Result<Op
     let mut all = Vec::from_iter(statuses.iter().flat_map(|(pool, status)| processes(*pool, status)));
     all.sort();
     // A lockd that was set up by hand, on a machine without an agent, is the operator's to restart.
-    for process in all.into_iter().filter(|process| nodes.iter().any(|node| node.name == process.node)) {
+    let is_managed = |name: &Name| record.is_witness(name) || nodes.iter().any(|node| node.name == *name);
+    for process in all.into_iter().filter(|process| is_managed(&process.node)) {
         let (host, request) = (record.host(&process.node)?, Request::IsCurrent { pid: process.pid });
         if !patiently(async || local.client.ask::<bool>(&host, &request).await).await? {
             return Ok(Some(process));
@@ -209,7 +211,8 @@ async fn restart(local: &Local, statuses: &Statuses, process: &Process) -> anyho
             if pool.is_first() { Request::Restart(None) } else { Request::RestartAgent(pool) }
         }
         Kind::Of(Service::Lockd) if process.leads => {
-            if let Some(other) = record.keepers(Service::Lockd).iter().find(|other| **other != process.node) {
+            let is_heir = |other: &&Name| **other != process.node && !record.is_witness(other);
+            if let Some(other) = record.keepers(Service::Lockd).iter().find(is_heir) {
                 let _ = groups::move_lead(&local.tls, &record, Service::Lockd, other).await;
             }
             Request::Restart(Some(Service::Lockd))

@@ -23,6 +23,8 @@ pub(crate) enum Change {
         host: Host,
         hash: String,
         seconds: i64,
+        #[serde(default)]
+        is_witness: bool,
     },
     Replace {
         old: Name,
@@ -61,13 +63,19 @@ impl Change {
             record.recovery = None;
         }
         self.put_into(record, seen, now)?;
+        if let Some(witness) =
+            record.hosts(|it| it.is_witness && it.services().any(|service| service != Service::Lockd)).pop()
+        {
+            fail!(Invalid, "{} is a witness, which holds no replica; name a server", witness.name);
+        }
         pools::check_replicas_are_apart(record)
     }
 
     fn put_into(&self, record: &mut Record, seen: &Seen, now: i64) -> anyhow::Result<()> {
         match self {
-            Self::Invite { host, hash, seconds } => {
+            Self::Invite { host, hash, seconds, is_witness } => {
                 check_may_join(record, host, seen.up.contains(&host.name))?;
+                check_keeps_role(record, &host.name, *is_witness)?;
                 if record.members.get(&host.name).is_some_and(|old| old.keeps(Service::Lockd)) {
                     let cure = "if a majority of them is lost, run csnap cluster recover first";
                     seen.group(Service::Lockd).map_err(|error| error.context(cure))?;
@@ -77,6 +85,9 @@ impl Change {
                     fail!(Busy, "{TOKENS_MAX} tokens are unused; wait until some have expired");
                 }
                 record.tokens.insert(hash.clone(), (host.clone(), now.saturating_add(*seconds)));
+                let is_invited = |name: &Name| record.tokens.values().any(|(other, _)| other.name == *name);
+                record.invited_witnesses.retain(|name| *name != host.name && is_invited(name));
+                record.invited_witnesses.extend(is_witness.then(|| host.name.clone()));
                 Ok(())
             }
             Self::Replace { old, new }
@@ -143,6 +154,19 @@ fn check_may_join(record: &Record, host: &Host, answers: bool) -> anyhow::Result
     check_new(&Vec::from_iter(record.hosts(|_| true).into_iter().filter(|other| other.name != *name)), host)
 }
 
+fn check_keeps_role(record: &Record, name: &Name, is_witness: bool) -> anyhow::Result<()> {
+    match record.members.get(name).filter(|member| member.is_witness != is_witness) {
+        Some(_) if is_witness => {
+            fail!(Exists, "{name} is a server; to make it a witness, first run csnap cluster remove {name}")
+        }
+        Some(_) => fail!(
+            Exists,
+            "{name} is a witness; add --witness, or to make it a server, first run csnap cluster remove {name}"
+        ),
+        None => Ok(()),
+    }
+}
+
 pub(crate) fn check_new(known: &[Host], new: &Host) -> anyhow::Result<()> {
     if new.address.contains('_') || new.address.len() > HOST_NAME_BYTES_MAX {
         fail!(
@@ -188,8 +212,8 @@ pub(crate) fn redeem(
         record.members.remove(&host.name).unwrap_or_default();
     duties.retain(|_, duty| *duty != Duty::Retired);
     duties.values_mut().filter(|duty| **duty == Duty::Active).for_each(|duty| *duty = Duty::Adding);
-    let member =
-        Member { token: Some(hash.to_owned()), duties, successor, ..Member::at(host.address.clone()) };
+    let (token, is_witness) = (Some(hash.to_owned()), record.invited_witnesses.remove(&host.name));
+    let member = Member { token, duties, successor, is_witness, ..Member::at(host.address.clone()) };
     record.members.insert(host.name.clone(), member);
     record.unfenced.retain(|(_, lost)| *lost != host.name);
     Ok((host, certificates))
@@ -234,7 +258,14 @@ fn replace(record: &mut Record, seen: &Seen, old: &Name, new: &Name) -> anyhow::
             );
         }
         record.member_mut(old)?.duties.insert(service, Duty::Removing);
-        record.member_mut(new)?.duties.insert(service, Duty::Adding);
+        if service == Service::Lockd || !heir.is_witness {
+            record.member_mut(new)?.duties.insert(service, Duty::Adding);
+        } else if record.keepers(service).iter().filter(|it| seen.groups[&service].is_ready(it)).count() < 2 {
+            fail!(
+                Busy,
+                "{new} is a witness, which cannot take the {service} of {old}, and fewer than two others are up and complete; choose a server"
+            );
+        }
     }
     record.member_mut(old)?.successor = Some(new.clone());
     record.member_mut(new)?.successor = None;

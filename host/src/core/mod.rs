@@ -6,6 +6,7 @@
 pub(crate) mod changes;
 pub(crate) mod detour;
 pub(crate) mod host;
+pub(crate) mod incidents;
 pub(crate) mod pools;
 pub(crate) mod reboot;
 pub(crate) mod record;

@@ -5,7 +5,7 @@ use std::path::Path;
 use csnap_admin::{PoolName, fail};
 use csnap_proto::Name;
 
-use super::record::{Duty, Phase, Pool, Record, State, VOTERS};
+use super::record::{Duty, Member, Phase, Pool, Record, VOTERS};
 use super::service::Service;
 use super::sizing;
 use super::steps::Seen;
@@ -97,9 +97,7 @@ pub(super) fn check_replicas_are_apart(record: &Record) -> anyhow::Result<()> {
 }
 
 fn replicas_for(record: &Record, seen: &Seen, named: &[Name]) -> anyhow::Result<Vec<Name>> {
-    let members = Vec::from_iter(
-        record.hosts(|member| member.state == State::Joined).into_iter().map(|host| host.name),
-    );
+    let members = Vec::from_iter(record.hosts(Member::is_server).into_iter().map(|host| host.name));
     if named.is_empty() && members.len() > VOTERS {
         fail!(Invalid, "the cluster has {} hosts; name those that get a replica with --hosts", members.len());
     } else if named.len() > 5 {

@@ -18,7 +18,7 @@ pub(crate) fn hazards(record: &Record, groups: &Groups, node: &Name) -> Vec<Stri
         }
         Some(group) => {
             let left = group.ready().filter(|other| *other != node).count();
-            (group.is_complete(node) && left < group.quorum).then(|| {
+            (!group.goes_on_without(node)).then(|| {
                 let full = group.seats.iter().filter(|(_, seat)| seat.condition == Condition::Overfilled);
                 format!(
                     "{left} of {} {service}s would be up and complete, and {} must be{}",

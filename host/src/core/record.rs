@@ -18,7 +18,7 @@ use super::service::Service;
 pub(crate) const VOTERS: usize = 3;
 
 /// The newest [`Version::format`] that this release keeps whole.
-pub(crate) const FORMAT: u32 = 1;
+pub(crate) const FORMAT: u32 = 2;
 
 /// The roles that a host has certificates for.
 pub(crate) const ROLES: [Role; 3] = [Role::Node, Role::Lockd, Role::Operator];
@@ -31,8 +31,8 @@ pub(crate) struct Version {
     pub(crate) number: u64,
     /// Random. An authority that was restored from a backup may use a number twice.
     pub(crate) nonce: u32,
-    /// 1 once the record has further pools, a number of replicas, or a recovery. An older host daemon drops this field with those, so its
-    /// copy counts as older.
+    /// 1 once the record has further pools, a number of replicas, or a recovery, and 2 once it has a witness. A host daemon of format 0
+    /// drops this field with those, so its copy counts as older.
     #[serde(default)]
     pub(crate) format: u32,
 }
@@ -58,6 +58,9 @@ pub(crate) struct Record {
     pub(crate) members: BTreeMap<Name, Member>,
     /// Unused tokens, by the hash of their secret, with their expiry in seconds since 1970.
     pub(crate) tokens: BTreeMap<String, (Host, i64)>,
+    /// The hosts whose token makes them a witness.
+    #[serde(default)]
+    pub(crate) invited_witnesses: BTreeSet<Name>,
     /// Former members. A command that names one can be repeated.
     pub(crate) removed: BTreeSet<Name>,
     /// The first pool's [`Pool::replicas`], if it was ever set.
@@ -142,6 +145,9 @@ pub(crate) struct Member {
     pub(crate) certificates: Vec<Certificate>,
     /// The hash of the token that it joined with.
     pub(crate) token: Option<String>,
+    /// It runs no agent, and no service but lockd.
+    #[serde(default)]
+    pub(crate) is_witness: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -188,6 +194,11 @@ impl Member {
         matches!(self.duty(service), Some(Duty::Adding | Duty::Active))
     }
 
+    /// Whether it is expected to run an agent.
+    pub(crate) fn is_server(&self) -> bool {
+        self.state == State::Joined && !self.is_witness
+    }
+
     pub(crate) fn is_changing(&self) -> bool {
         self.state == State::Leaving
             || self.duties.values().any(|duty| matches!(duty, Duty::Adding | Duty::Removing))
@@ -230,6 +241,19 @@ impl Record {
     /// The hosts that have a duty once all changes are done.
     pub(crate) fn keepers(&self, service: Service) -> Vec<Name> {
         self.hosts(|member| member.keeps(service)).into_iter().map(|host| host.name).collect()
+    }
+
+    pub(crate) fn is_witness(&self, name: &Name) -> bool {
+        self.members.get(name).is_some_and(|member| member.is_witness)
+    }
+
+    /// Whether lockd decides which of a pool's two replicas goes on alone. Any host with a third lockd serves as the witness for that.
+    pub(crate) fn has_tiebreak(&self, pool: PoolName) -> bool {
+        let (lockds, store) = (self.hosts(|member| member.runs(Service::Lockd)), Service::Store(pool));
+        let complete = self.hosts(|member| member.duty(store) == Some(Duty::Active)).len();
+        lockds.len() >= VOTERS
+            && self.hosts(|member| member.runs(store)).len() >= 2
+            && (complete < VOTERS || lockds.iter().any(|host| self.is_witness(&host.name)))
     }
 
     /// With the first, and without those that are being removed.
@@ -292,6 +316,8 @@ impl Record {
 
     pub(crate) fn needed_format(&self) -> u32 {
         let has_new_fields = self.replicas.is_some() || !self.pools.is_empty() || self.recovery.is_some();
-        self.version.format.max(has_new_fields.into())
+        let has_witness =
+            !self.invited_witnesses.is_empty() || self.members.values().any(|member| member.is_witness);
+        self.version.format.max(if has_witness { 2 } else { has_new_fields.into() })
     }
 }

@@ -34,6 +34,9 @@ pub(crate) fn plan(
     seen: &Seen,
     survivors: &Survivors,
 ) -> anyhow::Result<Recovery> {
+    if record.is_witness(node) {
+        fail!(Invalid, "{node} is a witness, which cannot carry the cluster; run the command on a server");
+    }
     let is_expected = |member: &Member| member.state != State::Absent || member.services().next().is_some();
     let lost: BTreeSet<_> = record
         .hosts(is_expected)

@@ -19,10 +19,13 @@ pub(crate) fn wanted(record: &Record, service: Service) -> usize {
 /// The hosts that could take a service on. Those with a replica come first, so that few hosts have any duty.
 fn spares(record: &Record, service: Service) -> Vec<Name> {
     let is_spare = |(name, member): &(&Name, &Member)| {
-        member.state == State::Joined && !member.runs(service) && in_the_way(record, name, service).is_none()
+        let can_run = member.is_server() || member.state == State::Joined && service == Service::Lockd;
+        can_run && !member.runs(service) && in_the_way(record, name, service).is_none()
     };
     let mut spares = Vec::from_iter(record.members.iter().filter(is_spare));
-    spares.sort_by_key(|(_, member)| (!member.keeps(Service::STORE), member.services().next().is_none()));
+    spares.sort_by_key(|(_, member)| {
+        (!member.keeps(Service::STORE), member.services().next().is_none(), !member.is_witness)
+    });
     spares.into_iter().map(|(name, _)| name.clone()).collect()
 }
 
@@ -39,6 +42,7 @@ fn assign(record: &mut Record, service: Service, hosts: &[Name], duty: Duty) -> 
 pub(super) fn fill(record: &mut Record, seen: &Seen, service: Service, new: &Name) -> anyhow::Result<()> {
     let count = record.keepers(service).len();
     if record.member(new)?.runs(service)
+        || service != Service::Lockd && record.is_witness(new)
         || in_the_way(record, new, service).is_some()
         || !(1..wanted(record, service)).contains(&count)
     {
@@ -168,6 +172,6 @@ pub(super) fn keep_one_lockd_of_two(record: &mut Record) -> anyhow::Result<()> {
     if staying.len() != 2 || lockds != staying {
         return Ok(());
     }
-    lockds.sort_by_key(|host| host.name == record.authority);
+    lockds.sort_by_key(|host| (!record.is_witness(&host.name), host.name == record.authority));
     assign(record, Service::Lockd, &[lockds.swap_remove(0).name], Duty::Removing)
 }

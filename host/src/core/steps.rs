@@ -26,6 +26,8 @@ pub(crate) struct Group {
     pub(crate) leader: Name,
     /// How many members a write needs.
     pub(crate) quorum: usize,
+    /// Either of its two voters can go on without the other.
+    pub(crate) has_failover: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -67,6 +69,12 @@ impl Group {
         self.seats
             .get(name)
             .is_some_and(|seat| matches!(seat.condition, Condition::Ready | Condition::Overfilled))
+    }
+
+    /// Whether guests are served while this host is down.
+    pub(crate) fn goes_on_without(&self, name: &Name) -> bool {
+        let needed = if self.has_failover { 1 } else { self.quorum };
+        !self.is_complete(name) || self.ready().filter(|other| *other != name).count() >= needed
     }
 
     pub(crate) fn ready(&self) -> impl Iterator<Item = &Name> {
@@ -155,7 +163,7 @@ pub(crate) fn due(record: &Record, groups: &Groups) -> Vec<Step> {
     steps
 }
 
-/// Of two replicas only the leader votes. If it runs beside the only lockd, the other host may fail.
+/// Without a witness, only the leader of two replicas votes. If it runs beside the only lockd, the other host may fail.
 pub(crate) fn fixed_leader(record: &Record, service: Service, group: &Group) -> Option<Name> {
     let [lockd] = &record.keepers(Service::Lockd)[..] else { return None };
     let is_pair = group.seats.len() == 2 && group.quorum == 1;
@@ -169,7 +177,7 @@ fn lead_beside_lockd(record: &Record, service: Service, group: &Group) -> Option
 }
 
 /// A successor may take over only some of a host's duties.
-pub(crate) fn successor_in<'a>(record: &Record, member: &'a Member, service: Service) -> Option<&'a Name> {
+fn successor_in<'a>(record: &Record, member: &'a Member, service: Service) -> Option<&'a Name> {
     member.successor.as_ref().filter(|name| record.members.get(*name).is_some_and(|heir| heir.keeps(service)))
 }
 

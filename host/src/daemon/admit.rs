@@ -185,7 +185,10 @@ async fn check_new_pool(host: &Daemon, record: &Record, name: PoolName) -> anyho
             .await
             .with_context(|| format!("{node} cannot use the pool"))
     };
-    let results = join_all(record.members.keys().filter(|node| host.answers(node)).map(check)).await;
+    let results = join_all(
+        record.members.keys().filter(|node| host.answers(node) && !record.is_witness(node)).map(check),
+    )
+    .await;
     let refusals = Vec::from_iter(results.into_iter().filter_map(Result::err));
     match refusals.first() {
         Some(first) => {

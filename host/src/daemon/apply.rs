@@ -47,6 +47,8 @@ async fn apply(host: &Daemon, record: &Record) -> anyhow::Result<()> {
         return leave::in_order(host).await;
     } else if files::is_customised(layout) {
         return Ok(());
+    } else if own.is_witness {
+        return apply_as_witness(host, record, applied).await;
     }
     if !record.pools.is_empty() && host.manager.prepare_for_pools().await? {
         let further = files::further_pools(layout).into_iter();
@@ -64,6 +66,19 @@ async fn apply(host: &Daemon, record: &Record) -> anyhow::Result<()> {
     results.push(recover::renew_agents(host, record, applied).await);
     results.push(restart(host, ["agent", "devices"], applied).await);
     results.into_iter().collect()
+}
+
+/// A witness has no part in any pool.
+async fn apply_as_witness(host: &Daemon, record: &Record, applied: &mut Applied) -> anyhow::Result<()> {
+    let wanted = Addresses::of(record, &host.node, PoolName::FIRST)?;
+    files::write_witness_file(&host.layout, &wanted.own)?;
+    duties::apply(host, record, Service::Lockd, applied).await?;
+    if !applied.has(&wanted) {
+        write_addresses(&host.layout, wanted, applied)?;
+    }
+    follow_host_names(host, record, applied).await?;
+    applied.write(&host.layout)?;
+    restart(host, ["store", "lockd"], applied).await
 }
 
 fn remember_mounts(layout: &Installed) -> anyhow::Result<()> {

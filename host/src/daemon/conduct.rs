@@ -99,7 +99,7 @@ async fn take(host: &Daemon, record: &Record, groups: &Groups, step: &Step) -> a
             let member = record.member(name)?;
             let is_surplus = member.state != State::Leaving && groups[service].is_complete(name);
             if let Service::Store(pool) = *service
-                && (is_surplus || steps::successor_in(record, member, *service).is_some())
+                && (is_surplus || member.successor.is_some())
             {
                 let otherwise = format!(
                     "copy its replica's directory and start its store, or accept the loss with csnap{} store remove {name}",

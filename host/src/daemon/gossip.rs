@@ -6,8 +6,8 @@ use std::convert::Infallible;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use csnap_admin::Cure;
 use csnap_admin::installed::HostSummary;
+use csnap_admin::{Cure, text};
 use csnap_proto::{Name, Role};
 use csnap_transport::certificate::{Certificate, Roots};
 use futures_util::StreamExt;
@@ -16,7 +16,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
 use super::state::{Daemon, TICK};
-use super::{certificates, repositories};
+use super::{certificates, notify, repositories};
 use crate::ca;
 use crate::core::host::Host;
 use crate::core::record::{Member, Record, State, Version, newest};
@@ -130,6 +130,9 @@ pub(super) async fn exchange(host: &Daemon, other: &Host) -> i64 {
     {
         host.note("save a repository", repositories::exchange(host, other, theirs).await);
     }
+    if let Some(theirs) = report.as_ref().ok().and_then(|report| report.notifications.as_ref()) {
+        notify::exchange(host, other, theirs).await;
+    }
     if host.record().ok().is_none_or(|record| record.host(&other.name).is_ok_and(|still| still == *other)) {
         host.reports
             .borrow_mut()
@@ -194,7 +197,8 @@ fn summary(
     }
     let has_lost_a_host = !record.removed.is_empty() && record.members.len() > 2;
     for service in record.services().into_iter().filter(|_| has_lost_a_host) {
-        if record.keepers(service).len() == 2 {
+        let has_failover = service != Service::Lockd && record.has_tiebreak(service.pool());
+        if record.keepers(service).len() == 2 && !has_failover {
             problems.push((
                 format!("only two {service}s are left, which cannot survive every loss of a host"),
                 Cure::csnap(
@@ -204,7 +208,9 @@ fn summary(
             ));
         }
     }
-    if members.len() == 2 && record.keepers(Service::STORE).len() == 1 && !record.is_changing() {
+    let (witnesses, servers): (Vec<_>, Vec<_>) =
+        members.iter().cloned().partition(|name| record.is_witness(name));
+    if servers.len() == 2 && record.keepers(Service::STORE).len() == 1 && !record.is_changing() {
         let cure = Cure::csnap(
             "mount a disk or create the replica's directory on the other, and run",
             "cluster set-replicas 3",
@@ -213,8 +219,11 @@ fn summary(
     }
     if members.len() > 2 && record.keepers(Service::Lockd).len() == 1 && !record.is_changing() {
         let message = "only one host runs lockd, so its loss stops all pools";
-        problems
-            .push((message.to_owned(), Cure::csnap("start all hosts, and run", "cluster set-replicas 3")));
+        // A lockd needs no disk, so the cure must not ask for a third replica.
+        let hosts = Some(record.keepers(Service::STORE)).filter(|hosts| !hosts.is_empty());
+        let hosts = hosts.map(|hosts| format!(" --hosts {}", text::names(&hosts))).unwrap_or_default();
+        let cure = Cure::csnap("start all hosts, and run", format!("cluster set-replicas 3{hosts}"));
+        problems.push((message.to_owned(), cure));
     }
     // A peer that refuses a certificate, or is refused, looks like one that is down.
     for (name, why) in silent.iter().filter(|(name, _)| host.is_refused.borrow().get(name) == Some(&true)) {
@@ -238,7 +247,8 @@ fn summary(
     let (ambiguous_repositories, ambiguities): (_, Vec<_>) = census.ambiguities().unzip();
     problems.extend(ambiguities);
     HostSummary {
-        members,
+        members: servers,
+        witnesses,
         relays: others.into_iter().map(|(_, ip)| (ip, HOST_PORT).into()).collect(),
         links_down: reports.values().flatten().flat_map(|report| report.links_down.clone()).collect(),
         silent,

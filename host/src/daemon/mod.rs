@@ -5,7 +5,8 @@
 //! - `certificates` and `apply` make this host's files and daemons agree with the record, through `duties`, `pools` and `leave`;
 //! - on one host, `authority` signs certificates, `admit` accepts changes, and `conduct` changes the groups of lockd and of the stores;
 //! - `recover` goes on without a majority, and `fence` releases what a former host has held;
-//! - `boot` starts the daemons whose mounts come late.
+//! - `boot` starts the daemons whose mounts come late;
+//! - `notify` tells the operator of problems, and `viewers` runs commands for the users who may only look.
 
 mod admit;
 mod apply;
@@ -18,12 +19,14 @@ mod fence;
 mod gossip;
 mod last_copy;
 mod leave;
+mod notify;
 mod pools;
 mod recover;
 mod relay;
 mod repositories;
 mod serve;
 mod state;
+mod viewers;
 
 use std::path::Path;
 use std::rc::Rc;
@@ -69,6 +72,8 @@ pub fn run(config: &Path, release: &'static str, is_supervised: bool) -> anyhow:
             never = certificates::run(&host) => match never {},
             never = apply::run(&host) => match never {},
             never = authority::run(&host) => match never {},
+            never = notify::run(&host) => match never {},
+            never = viewers::run(&host) => match never {},
             never = conduct::run(&host) => match never {},
         }
         leave::at_once(&host).await

@@ -12,7 +12,7 @@ use tokio::process::Command;
 use super::state::Daemon;
 use super::{authority, duties, gossip};
 use crate::authority::Directory;
-use crate::core::record::{FORMAT, Record, Recovery};
+use crate::core::record::{Record, Recovery};
 use crate::core::recovery;
 use crate::core::service::{Service, daemon_of};
 use crate::groups;
@@ -45,7 +45,7 @@ pub(super) async fn plan_or_begin(
     if before.recovery.as_ref() == Some(&plan) {
         return Ok(plan);
     }
-    host.check_all_keep(FORMAT)?;
+    host.check_all_keep(before.version.format.max(1))?;
     check_are_off(&before, &plan).await?;
     match confirmed {
         None => return Ok(plan),

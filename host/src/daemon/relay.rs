@@ -64,7 +64,9 @@ impl Relay {
 }
 
 fn check(host: &Daemon, caller: &Caller, target: SocketAddr) -> anyhow::Result<Name> {
-    permitted_host(caller.role, target, &host.addresses.borrow(), &files::ports(&host.layout))
+    let mut ports = files::ports(&host.layout);
+    ports.extend(host.record().iter().flat_map(|record| files::ports_of(record)));
+    permitted_host(caller.role, target, &host.addresses.borrow(), &ports)
         .cloned()
         .with_context(|| format!("{caller} may not be relayed to {target}"))
 }

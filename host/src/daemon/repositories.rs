@@ -1,4 +1,4 @@
-//! Exchanges the settings of backup repositories with another host, so that every member can back up.
+//! Exchanges the settings of backup repositories with another host, so that every server can back up. A witness gets none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,11 +13,21 @@ use crate::wire::{Report, Request};
 type Summaries = BTreeMap<Name, RepositorySummary>;
 
 pub(super) fn of_this_host(host: &Daemon) -> Option<Summaries> {
+    if host.layout.is_witness() {
+        return Some(Summaries::new());
+    }
     Cluster::new(&host.layout.run).repository_summaries().ok()
+}
+
+pub(super) fn involves_witness(host: &Daemon, other: &Name) -> bool {
+    host.layout.is_witness() || host.record().is_ok_and(|record| record.is_witness(other))
 }
 
 /// Merges the two hosts' states of each name, in both directions. A request that fails is repeated in the next round.
 pub(super) async fn exchange(host: &Daemon, other: &Host, theirs: &Summaries) -> anyhow::Result<()> {
+    if involves_witness(host, &other.name) {
+        return Ok(());
+    }
     let (cluster, Some(ours)) = (Cluster::new(&host.layout.run), of_this_host(host)) else { return Ok(()) };
     let names = BTreeSet::from_iter(ours.keys().chain(theirs.keys()));
     for name in names.into_iter().filter(|name| ours.get(name) != theirs.get(name)) {

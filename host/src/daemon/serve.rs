@@ -8,7 +8,7 @@ use anyhow::Context;
 use csnap::Cluster;
 use csnap_admin::installed::Installed;
 use csnap_admin::{binary, fail};
-use csnap_proto::Role;
+use csnap_proto::{Name, Role};
 use csnap_transport::{Hall, Place};
 use serde_json::{Value, to_value};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -16,12 +16,12 @@ use tokio::time::{sleep, timeout};
 
 use super::admit::{admit, preview};
 use super::state::{Daemon, TICK};
-use super::{authority, certificates, duties, gossip, pools, recover, relay};
+use super::{authority, certificates, duties, gossip, notify, pools, recover, relay, repositories};
 use crate::authority::roots;
 use crate::core::record::Record;
 use crate::core::service::{Service, daemon_of};
 use crate::machine::files::{self, HOST_PORT};
-use crate::machine::{address, traffic};
+use crate::machine::{address, dossier, traffic, viewer};
 use crate::wire::{self, CONNECT_WITHIN, Failure, Overview, Request};
 
 /// Listens on all addresses, so that a host can be told of a new one after it has lost the old one.
@@ -74,17 +74,17 @@ async fn serve(host: &Rc<Daemon>, socket: TcpStream, mut place: Place) -> anyhow
         () = place.lost() => anyhow::bail!("too many handshakes"),
     };
     drop(place);
-    let is_operator = caller.as_ref().is_some_and(|caller| caller.role == Role::Operator);
+    let operator = caller.as_ref().filter(|caller| caller.role == Role::Operator).map(|it| it.name.clone());
     match (&request, caller) {
         (Request::Relay(target), Some(caller)) => return relay::open(host, stream, caller, *target).await,
         (Request::Heartbeat, Some(_)) => return relay::echo(host, stream).await,
         _ => {}
     }
-    let answer = Box::pin(answer(host, is_operator, request)).await.map_err(Failure::from);
+    let answer = Box::pin(answer(host, operator, request)).await.map_err(Failure::from);
     timeout(CONNECT_WITHIN, wire::send(&mut stream, &answer)).await?
 }
 
-async fn answer(host: &Daemon, is_operator: bool, request: Request) -> anyhow::Result<Value> {
+async fn answer(host: &Daemon, operator: Option<Name>, request: Request) -> anyhow::Result<Value> {
     let done = |()| Value::Null;
     match request {
         Request::Join { secret, node_key, operator_key, lockd_key, is_trial } => {
@@ -99,7 +99,7 @@ async fn answer(host: &Daemon, is_operator: bool, request: Request) -> anyhow::R
         Request::Offer(offered) => certificates::install(host, &offered).map(done),
         Request::Version => Ok(to_value(host.version())?),
         Request::Relay(_) | Request::Heartbeat => fail!(Denied, "this request needs a certificate"),
-        _ if !is_operator => fail!(Denied, "this request needs an operator's certificate"),
+        _ if operator.is_none() => fail!(Denied, "this request needs an operator's certificate"),
         Request::Report => Ok(to_value(host.report())?),
         Request::Reaches(target) => Ok(relay::reaches(host, target).await?.into()),
         Request::Refresh(name) => {
@@ -145,6 +145,15 @@ async fn answer(host: &Daemon, is_operator: bool, request: Request) -> anyhow::R
         Request::Check(change) => Box::pin(admit(host, &change, true)).await.map(|_| Value::Null),
         Request::Preview(change) => Ok(to_value(Box::pin(preview(host, &change)).await?)?),
         Request::Room(pool) => Ok(Box::pin(duties::room_for_replica(host, pool)).await?.into()),
+        Request::MergeNotifications(state) => Ok(to_value(notify::merge(host, &state)?)?),
+        Request::Deliver(receiver, news) => notify::deliver_here(host, &receiver, &news).await.map(done),
+        Request::View(arguments) => Ok(to_value(viewer::capture(&host.layout, &arguments).await?)?),
+        Request::Dossier => Ok(to_value(Box::pin(dossier::collect(&host.layout)).await)?),
+        Request::MergeRepository(..)
+            if operator.is_some_and(|it| repositories::involves_witness(host, &it)) =>
+        {
+            fail!(Denied, "a witness holds no repository's key")
+        }
         Request::MergeRepository(name, shared) => {
             let cluster = Cluster::new(&host.layout.run);
             host.note("save a repository", cluster.adopt_repository(&name, *shared));

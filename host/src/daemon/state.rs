@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, watch};
 
 use super::last_copy;
+use super::notify::Notifier;
 use super::relay::Relay;
 use crate::ca;
 use crate::core::host::Host;
@@ -53,6 +54,7 @@ pub(super) struct Daemon {
     pub(super) progress: RefCell<Vec<String>>,
     /// The replicas that a scrub has found to be needed.
     pub(super) last_copy: RefCell<BTreeMap<(PoolName, Name), last_copy::Refusal>>,
+    pub(super) notifier: Notifier,
     /// The last failure of each task.
     troubles: RefCell<BTreeMap<&'static str, String>>,
 }
@@ -67,6 +69,7 @@ impl Daemon {
         Ok(Self {
             node: tls.own().caller.name,
             record: watch::Sender::new(files::read_json(&layout.record_file()).map(Rc::new)),
+            notifier: Notifier::open(&layout),
             release,
             manager,
             layout,
@@ -205,6 +208,8 @@ impl Daemon {
             certificates: self.certificates(),
             settings: self.settings(),
             repositories: super::repositories::of_this_host(self),
+            notifications: Some(self.notifier.digest()),
+            sight: self.notifier.sight(),
             links_down: self.relay.links_down(),
             troubles: self.troubles.borrow().values().cloned().collect(),
         }

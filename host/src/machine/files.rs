@@ -64,13 +64,20 @@ pub(crate) struct Addresses {
     pub(crate) pool: PoolName,
     #[serde(default)]
     pub(crate) slot: u16,
+    /// See [`Record::has_tiebreak`].
+    #[serde(default)]
+    pub(crate) has_tiebreak: bool,
+    #[serde(default)]
+    pub(crate) is_witness: bool,
 }
 
 impl Addresses {
     pub(crate) fn of(record: &Record, node: &Name, pool: PoolName) -> anyhow::Result<Self> {
         let [lockds, replicas] =
             [Service::Lockd, Service::Store(pool)].map(|service| record.hosts(|member| member.runs(service)));
-        Ok(Self { own: record.host(node)?, lockds, replicas, pool, slot: record.live_pool(pool)?.slot })
+        let (own, slot) = (record.host(node)?, record.live_pool(pool)?.slot);
+        let (has_tiebreak, is_witness) = (record.has_tiebreak(pool), record.is_witness(node));
+        Ok(Self { own, lockds, replicas, pool, slot, has_tiebreak, is_witness })
     }
 
     pub(crate) fn runs(&self, service: Service) -> bool {
@@ -90,6 +97,9 @@ impl Addresses {
             self.replicas.iter().map(|host| (host.name.as_str(), host.at(port_in(self.slot, STORE_PORT))));
         match split_daemon(daemon).0 {
             "lockd" => vec![("peers", lockds(PEER_PORT))],
+            "store" if self.has_tiebreak => {
+                vec![("replicas", stores.collect()), ("lockd", lockds(LOCKD_PORT))]
+            }
             "store" => vec![("replicas", stores.collect())],
             _ if self.replicas.is_empty() => vec![("lockd", lockds(LOCKD_PORT))],
             _ => vec![
@@ -107,6 +117,9 @@ impl Addresses {
                 Some(old) => overwrite(old, value),
                 None => drop(file.insert(key, value.into())),
             }
+        }
+        if split_daemon(daemon).0 == "store" && !self.has_tiebreak {
+            file.remove("lockd");
         }
         let renumber = |value: &mut Value| {
             let port = value.as_str().and_then(|text| text.rsplit_once(':')?.1.parse().ok());
@@ -162,15 +175,12 @@ impl Template<'_> {
     pub(crate) fn service(&self, service: Service, dir: &Path) -> String {
         let (own, dir) = (&self.addresses.own, ("dir", path(dir)));
         match service {
-            Service::Lockd => self.config(
-                "lockd",
-                Role::Lockd,
-                vec![
-                    dir,
-                    ("listen", Value::from_iter([own.at(LOCKD_PORT)])),
-                    ("peer_listen", own.at(PEER_PORT).into()),
-                ],
-            ),
+            Service::Lockd => {
+                let listen = Value::from_iter([own.at(LOCKD_PORT)]);
+                let mut keys = vec![dir, ("listen", listen), ("peer_listen", own.at(PEER_PORT).into())];
+                keys.extend(self.addresses.is_witness.then(|| ("witness", true.into())));
+                self.config("lockd", Role::Lockd, keys)
+            }
             Service::Store(_) => self.config("store", Role::Node, vec![dir]),
         }
     }
@@ -257,8 +267,15 @@ pub(crate) fn ports(layout: &Installed) -> std::collections::BTreeSet<u16> {
 
 /// The host's address if it is a loopback address, as when several installations share one machine.
 pub(crate) fn loopback_address(layout: &Installed) -> Option<std::net::IpAddr> {
-    let address: std::net::SocketAddr = keys(layout, "agent").get("server_listen")?.as_str()?.parse().ok()?;
+    let of_agent = || keys(layout, "agent").get("server_listen")?.as_str()?.parse().ok();
+    let address: std::net::SocketAddr =
+        of_agent().or_else(|| text(&layout.witness_file()).trim().parse().ok())?;
     Some(address.ip()).filter(std::net::IpAddr::is_loopback)
+}
+
+/// Marks this host as a witness.
+pub(crate) fn write_witness_file(layout: &Installed, own: &Host) -> anyhow::Result<()> {
+    write(&layout.witness_file(), &format!("{}\n", own.at(HOST_PORT)), PUBLIC, None).map(drop)
 }
 
 /// Whether the operator has chosen other ports, or etcd. The record knows neither, so such files are left alone.
@@ -331,6 +348,8 @@ mod tests {
             replicas: vec![own],
             pool: PoolName::FIRST,
             slot: 0,
+            has_tiebreak: false,
+            is_witness: false,
         };
         let agent = |at: &str| {
             format!(
@@ -339,7 +358,7 @@ mod tests {
         };
         assert_eq!(addresses.put_into(&agent("10.0.0.1"), "agent", &former).unwrap(), agent("[fd00::1]"));
         let store = addresses
-            .put_into("quorum = 'all'\n[replicas]\nn1 = '10.0.0.1:7003'\n", "store", &former)
+            .put_into("quorum = 'all'\nlockd = []\n[replicas]\nn1 = '10.0.0.1:7003'\n", "store", &former)
             .unwrap();
         assert_eq!(
             store.parse::<toml::Table>().unwrap(),

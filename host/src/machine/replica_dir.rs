@@ -21,7 +21,7 @@ const POOL_LABEL: &str = "user.csnap.pool";
 
 /// A store ignores this directory, so replicas are set aside in it. They must stay on their file system, which may be mounted at the
 /// replica's directory.
-const LOST_AND_FOUND: &str = "lost+found";
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 const SET_ASIDE_PREFIX: &str = "replica-";
 
 /// An empty store needs room to work.
@@ -115,6 +115,12 @@ fn check_mounted(config: &Path, dir: &Path) -> anyhow::Result<()> {
 
 /// Refuses a host on which nothing shows that it was meant to hold a replica.
 pub(crate) fn check_prepared(config: &Path, dir: &Path) -> anyhow::Result<()> {
+    check_is_meant(config, dir)?;
+    check_mounted(config, dir)?;
+    check_reserves_space(dir)
+}
+
+pub(crate) fn check_is_meant(config: &Path, dir: &Path) -> anyhow::Result<()> {
     if !dir.exists() && !has_own_mount(config, dir) {
         fail!(
             NotFound,
@@ -122,8 +128,7 @@ pub(crate) fn check_prepared(config: &Path, dir: &Path) -> anyhow::Result<()> {
             dir.display()
         );
     }
-    check_mounted(config, dir)?;
-    check_reserves_space(dir)
+    Ok(())
 }
 
 /// A store's journal and ballast must be able to reserve space, or else other files can stop the store for good.
@@ -184,13 +189,17 @@ pub(crate) fn check_is_own(dir: &Path) -> anyhow::Result<()> {
 
 pub(crate) fn create(config: &Path, dir: &Path, account: Option<(u32, u32)>) -> anyhow::Result<()> {
     check_mounted(config, dir)?;
+    create_for(dir, account)?;
+    remember_mount(config, dir)
+}
+
+pub(crate) fn create_for(dir: &Path, account: Option<(u32, u32)>) -> anyhow::Result<()> {
     let create = || {
         dir.parent().map_or(Ok(()), std::fs::create_dir_all)?;
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         account.map_or(Ok(()), |(uid, gid)| std::os::unix::fs::chown(dir, Some(uid), Some(gid)))
     };
-    create().with_context(|| format!("cannot create {}", dir.display()))?;
-    remember_mount(config, dir)
+    create().with_context(|| format!("cannot create {}", dir.display()))
 }
 
 /// After an interruption the directory is still known as a replica's.

@@ -52,6 +52,17 @@ impl Manager {
         Ok(Self::Systemd)
     }
 
+    /// The one that runs an installed host's daemons.
+    pub(crate) fn of(layout: &Installed) -> Self {
+        match layout.root() == Path::new("/")
+            && sd_notify::booted().unwrap_or(false)
+            && !supervise::is_running(layout)
+        {
+            true => Self::Systemd,
+            false => Self::Supervisor(layout.root().to_owned()),
+        }
+    }
+
     fn root(&self) -> &Path {
         match self {
             Self::Systemd => Path::new("/"),
@@ -132,6 +143,16 @@ impl Manager {
         systemctl(["restart", &unit].into_iter().chain(may_wait.then_some("--no-block"))).await
     }
 
+    pub(crate) async fn start_unless_running(&self, daemon: &str) -> anyhow::Result<()> {
+        match self {
+            Self::Systemd => systemctl(["start", &units::name(daemon)]).await,
+            Self::Supervisor(_) => {
+                supervise::allow(&self.layout(), daemon);
+                Ok(())
+            }
+        }
+    }
+
     /// Stops a daemon until its next restart.
     pub(crate) async fn stop(&self, daemon: &str) -> anyhow::Result<()> {
         match self {
@@ -158,6 +179,20 @@ impl Manager {
             let _ = kill_process(pid, Signal::KILL);
         }
         Ok(())
+    }
+
+    /// Makes a store use another directory from its next start on. It no longer waits for the former one's mount.
+    pub(crate) async fn change_dir(&self, service: Service, dir: &Path) -> anyhow::Result<()> {
+        let (daemon, file) = (service.daemon(), files::config(&self.layout(), &service.daemon()));
+        if let Self::Systemd = self {
+            files::set_aside(&units::mount_file(&daemon), "former")?;
+        }
+        self.wait_for_mount(&daemon, dir).await?;
+        files::set_aside(&file.with_extension("mount"), "former")?;
+        let mut keys: toml_edit::DocumentMut = super::config::read(&file)?.parse()?;
+        keys["dir"] = toml_edit::value(dir.to_string_lossy().as_ref());
+        files::write(&file, &keys.to_string(), PUBLIC, None)?;
+        replica_dir::remember_mount(&file, dir)
     }
 
     /// Stops a daemon for good, and keeps its file under another name. The exporter and the device service go with the agent.

@@ -32,7 +32,7 @@ fn stop_mark(layout: &Installed, daemon: &str) -> PathBuf {
     layout.run.join(format!("stopped-{daemon}"))
 }
 
-fn is_running(layout: &Installed) -> bool {
+pub(super) fn is_running(layout: &Installed) -> bool {
     File::open(layout.run.join("supervisor.pid")).is_ok_and(|file| file.try_lock_shared().is_err())
 }
 
@@ -47,9 +47,13 @@ pub(super) async fn stop(layout: &Installed, daemon: &str) -> anyhow::Result<()>
     request_restart(layout, daemon).await
 }
 
-pub(super) async fn restart(layout: &Installed, daemon: &str) -> anyhow::Result<()> {
-    // Usually there is none.
+/// Ends a [`stop`], if there was one.
+pub(super) fn allow(layout: &Installed, daemon: &str) {
     let _ = std::fs::remove_file(stop_mark(layout, daemon));
+}
+
+pub(super) async fn restart(layout: &Installed, daemon: &str) -> anyhow::Result<()> {
+    allow(layout, daemon);
     request_restart(layout, daemon).await
 }
 
@@ -103,7 +107,8 @@ pub(crate) async fn start(root: &Path) -> anyhow::Result<String> {
             .map(|text| store_address(&text, &layout.config))
             .transpose()?;
         let store_listens = store.is_none_or(|address| std::net::TcpStream::connect(address).is_ok());
-        if lockd_listens && store_listens && agents::status(&layout.run.join("agent.sock")).await.is_ok() {
+        let has_node = layout.is_witness() || agents::status(&layout.run.join("agent.sock")).await.is_ok();
+        if lockd_listens && store_listens && has_node && is_running(&layout) {
             return Ok(format!("in the background, until the next reboot or kill $(cat {pid_file})"));
         }
         if Instant::now() > until {

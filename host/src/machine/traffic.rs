@@ -14,6 +14,10 @@ use tokio::time::timeout;
 pub struct Traffic {
     /// The id of its volume.
     pub volume: String,
+    /// Its present name.
+    pub export: String,
+    pub is_attached: bool,
+    pub errors: u64,
     pub reads: u64,
     pub writes: u64,
     pub read_bytes: u64,
@@ -41,9 +45,16 @@ pub(crate) async fn of_exporter(agent_sock: &Path) -> Option<ByExport> {
         let (volume, snapshot) = ids.get(&export.target)?;
         let (volume, waiting_seconds) = (volume.file_name(), waits.get(&export.target).copied().unwrap_or(0));
         let key = format!("{volume}.{}", snapshot.map_or(0, |epoch| epoch.0));
-        let mut sum = Traffic { volume, waiting_seconds, ..Traffic::default() };
+        let mut sum = Traffic {
+            volume,
+            export: export.target.to_string(),
+            is_attached: export.is_attached,
+            waiting_seconds,
+            ..Traffic::default()
+        };
         for counts in export.counts {
             (sum.requests, sum.micros) = (sum.requests + counts.requests, sum.micros + counts.micros);
+            sum.errors += counts.errors;
             match counts.operation.as_str() {
                 "read" => (sum.reads, sum.read_bytes) = (counts.requests, counts.bytes),
                 "write" => (sum.writes, sum.written_bytes) = (counts.requests, counts.bytes),

@@ -12,6 +12,7 @@ use super::steps::{self, Condition, Group, Groups, Seat, Seen, Step};
 mod pools;
 mod recover;
 mod sizes;
+mod witness;
 
 fn n(number: u8) -> Name {
     format!("n{number}").parse().unwrap()
@@ -45,6 +46,7 @@ impl World {
             settings: [].into(),
             members: (1..=hosts).map(member).collect(),
             tokens: [].into(),
+            invited_witnesses: [].into(),
             removed: [].into(),
             replicas: None,
             first_phase: Phase::Active,
@@ -53,7 +55,12 @@ impl World {
             unfenced: [].into(),
             stand_in_ca: None,
         };
-        let group = Group { seats: [].into(), leader: n(1), quorum: usize::from(voters / 2 + 1) };
+        let group = Group {
+            seats: [].into(),
+            leader: n(1),
+            quorum: usize::from(voters / 2 + 1),
+            has_failover: false,
+        };
         let mut world = Self {
             record,
             groups: [Service::Lockd, Service::STORE].map(|it| (it, group.clone())).into(),
@@ -204,7 +211,12 @@ fn what_would_cost_a_quorum_or_the_last_copy_is_refused() {
 fn a_token_works_once_and_not_after_it_expires() {
     let mut world = World::new();
     world
-        .ask(&Change::Invite { host: "n6=10.0.0.6".parse().unwrap(), hash: "right".into(), seconds: 60 })
+        .ask(&Change::Invite {
+            host: "n6=10.0.0.6".parse().unwrap(),
+            hash: "right".into(),
+            seconds: 60,
+            is_witness: false,
+        })
         .unwrap();
     assert!(redeem(&mut world.record.clone(), "wrong", b"key", |_| false, 0).is_err());
     assert!(redeem(&mut world.record.clone(), "right", b"key", |_| false, 60).is_err());
@@ -215,7 +227,7 @@ fn a_token_works_once_and_not_after_it_expires() {
 #[test]
 fn an_address_that_no_certificate_can_name_is_refused() {
     let host = |name| format!("{name}=rack_2").parse().unwrap();
-    let invite = Change::Invite { host: host("n6"), hash: String::new(), seconds: 1 };
+    let invite = Change::Invite { host: host("n6"), hash: String::new(), seconds: 1, is_witness: false };
     for change in [Change::SetAddress(host("n2"), None), invite] {
         assert!(World::new().ask(&change).unwrap_err().contains("cannot name rack_2"));
     }
@@ -235,7 +247,12 @@ fn a_host_name_with_a_new_ip_address_is_a_change() {
 fn a_reinstalled_host_takes_its_duties_on_again_unless_the_member_answers() {
     let (mut world, invite) = (
         World::new(),
-        Change::Invite { host: "n3=10.0.0.3".parse().unwrap(), hash: "h".into(), seconds: 60 },
+        Change::Invite {
+            host: "n3=10.0.0.3".parse().unwrap(),
+            hash: "h".into(),
+            seconds: 60,
+            is_witness: false,
+        },
     );
     assert!(world.ask(&invite).unwrap_err().contains("is running"));
     world.down.insert(n(3));

@@ -40,7 +40,8 @@ impl World {
                 .into_iter()
                 .map(|it| seat(it.name))
                 .collect();
-            self.groups.insert(service, Group { seats, leader: host.clone(), quorum: 1 });
+            self.groups
+                .insert(service, Group { seats, leader: host.clone(), quorum: 1, has_failover: false });
         }
     }
 }
@@ -86,7 +87,7 @@ fn a_pool_with_its_majority_is_left_alone_and_one_without_a_replica_is_abandoned
         world.ask(&pools::add(name, &format!("/{name}"), hosts)).unwrap();
         world.groups.insert(
             Service::Store(name.parse().unwrap()),
-            Group { seats: [].into(), leader: n(hosts[0]), quorum: 1 },
+            Group { seats: [].into(), leader: n(hosts[0]), quorum: 1, has_failover: false },
         );
         world.finish();
     }
@@ -116,7 +117,7 @@ fn a_store_that_was_down_during_a_recovery_gets_its_own_and_a_first_pool_without
     world.ask(&pools::add("other", "/other", &[4])).unwrap();
     world.groups.insert(
         Service::Store("other".parse().unwrap()),
-        Group { seats: [].into(), leader: n(4), quorum: 1 },
+        Group { seats: [].into(), leader: n(4), quorum: 1, has_failover: false },
     );
     world.finish();
     let (mut bare, mut survivors) = (world.clone(), world.lose(&[1, 2]));
@@ -135,7 +136,8 @@ fn a_store_that_was_down_during_a_recovery_gets_its_own_and_a_first_pool_without
         bare.ask(&pools::add("default", "/elsewhere", &[5])).unwrap_err().contains("must stay in /replica")
     );
     bare.ask(&pools::add("default", "/replica", &[5])).unwrap();
-    bare.groups.insert(Service::STORE, Group { seats: [].into(), leader: n(5), quorum: 1 });
+    bare.groups
+        .insert(Service::STORE, Group { seats: [].into(), leader: n(5), quorum: 1, has_failover: false });
     assert!(bare.due().contains(&Step::Found(PoolName::FIRST)));
     assert_eq!(bare.finish(), [[n(5)], [n(5)], [n(4)]]);
 }

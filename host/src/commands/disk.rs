@@ -1,0 +1,198 @@
+//! `csnap store move-disk`
+//!
+//! The other replicas fill the new directory while guests run. The only replica is copied instead. Either way the old files stay as they are,
+//! and one change of `store.toml` is the move. After an interruption, the store starts with the old directory or with the new one.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context;
+use csnap::Cluster;
+use csnap_admin::process::notice;
+use csnap_admin::{fail, scrub};
+use csnap_proto::Name;
+use csnap_storage::posix::{PosixFile, PosixOptions, PosixStorage};
+use csnap_storage::{Access, Storage};
+use csnap_store::state::PRIVATE;
+use tokio::process::Command;
+use tokio::time::{Instant, sleep};
+
+use super::init;
+use super::local::{LOOK_EVERY, Local};
+use crate::core::record::{Duty, Record};
+use crate::core::service::Service;
+use crate::core::steps::Condition;
+use crate::groups;
+use crate::machine::replica_dir::{self, LOST_AND_FOUND};
+use crate::machine::services::Manager;
+use crate::machine::{files, units};
+
+/// For the other replicas to take over, and for the new one to appear.
+const WITHIN: Duration = Duration::from_secs(30);
+
+const TELL_EVERY: Duration = Duration::from_secs(5);
+
+pub struct Moved {
+    pub node: Name,
+    pub from: PathBuf,
+    pub to: PathBuf,
+}
+
+struct Move {
+    local: Local,
+    record: Record,
+    manager: Manager,
+    service: Service,
+    from: PathBuf,
+    to: PathBuf,
+}
+
+pub async fn move_to(dir: &Path, to: &Path) -> anyhow::Result<Moved> {
+    let (local, pool) = (Local::new(dir)?, Cluster::new(dir));
+    let (record, service) = (local.record()?, Service::Store(pool.own_pool()));
+    let keys = files::keys(&local.layout, &service.daemon());
+    let from = keys.get("dir").and_then(toml::Value::as_str).map(PathBuf::from);
+    let Some(from) = from
+        .filter(|_| matches!(record.members[&local.node].duty(service), Some(Duty::Active | Duty::Adding)))
+    else {
+        fail!(NotFound, "{} has no {service}; run the command on the host with the new disk", local.node);
+    };
+    let to = std::path::absolute(to)?.components().as_path().to_owned();
+    let job = Move { manager: Manager::of(&local.layout), local, record, service, from, to };
+    // Otherwise the command is being repeated.
+    if job.from != job.to || !replica_dir::has_replica(&job.to) {
+        let status = Box::pin(pool.status()).await.ok();
+        job.check_target(status.as_ref().and_then(|it| it.pool.as_ref()).map_or(0, |pool| pool.used_bytes))?;
+        if job.record.hosts(|member| member.runs(service)).len() > 1 {
+            Box::pin(job.refill()).await?;
+        } else if let Some(volume) =
+            status.iter().flat_map(|it| it.volumes.iter().flatten()).find(|it| !it.attachments.is_empty())
+        {
+            fail!(
+                Busy,
+                "{} is attached, and the pool stops while its only replica is copied; stop the guests first",
+                volume.name
+            );
+        } else {
+            Box::pin(job.copy()).await?;
+        }
+    }
+    job.manager.start_unless_running(&service.daemon()).await?;
+    Box::pin(job.wait_until_complete()).await?;
+    Ok(Moved { node: job.local.node, from: job.from, to: job.to })
+}
+
+impl Move {
+    fn check_target(&self, data_bytes: u64) -> anyhow::Result<()> {
+        let (to, file) = (&self.to, files::config(&self.local.layout, &self.service.daemon()));
+        init::location_text(to)?;
+        if let Some(outer) = to.ancestors().skip(1).find(|above| replica_dir::has_replica(above)) {
+            fail!(Invalid, "{} has a replica; choose a place outside it", outer.display());
+        } else if to.is_file() || replica_dir::entries(to).next().is_some() {
+            fail!(Exists, "{} is not an empty directory; name a new directory on the new disk", to.display());
+        }
+        replica_dir::check_is_meant(&file, to)?;
+        if *to == self.from {
+            replica_dir::check_prepared(&file, to)?;
+        }
+        replica_dir::check_reserves_space(to)?;
+        replica_dir::check_has_room(to, data_bytes)
+    }
+
+    async fn refill(&self) -> anyhow::Result<()> {
+        let Self { local: Local { node, tls, .. }, record, service, .. } = self;
+        let group = groups::wait_for_leader(tls, record, *service, WITHIN).await;
+        let Some(group) = group.filter(|group| group.goes_on_without(node) || group.ready().count() > 2)
+        else {
+            fail!(
+                Busy,
+                "the pool needs the {service} of {node}; start the other replicas, and wait until they are complete"
+            );
+        };
+        if group.is_complete(node) {
+            notice("verifying the replicas first");
+            let survey = groups::stores(record, service.pool()).await.survey().await;
+            scrub::check_is_dispensable(&survey, node, "run csnap store scrub, and repeat the command")
+                .await?;
+        }
+        replica_dir::create_for(&self.to, self.manager.account()?)?;
+        let group = groups::wait_for_leader(tls, record, *service, WITHIN).await.unwrap_or(group);
+        if let Some(other) = group.ready().find(|other| *other != node).filter(|_| group.leader == *node) {
+            groups::move_lead(tls, record, *service, other).await?;
+        }
+        self.manager.stop(&service.daemon()).await?;
+        // Only a leader among the others shows that they do not need the old directory.
+        if groups::wait_for_leader(tls, record, *service, WITHIN).await.is_none() {
+            self.manager.restart(&service.daemon()).await?;
+            fail!(
+                Busy,
+                "no other replica took over, so nothing was moved; see csnap health, and repeat the command"
+            );
+        }
+        self.manager.change_dir(*service, &self.to).await
+    }
+
+    /// The store is kept out by its own lock, so it runs again as soon as this command dies.
+    async fn copy(&self) -> anyhow::Result<()> {
+        let (daemon, draft) = (self.service.daemon(), self.to.join(LOST_AND_FOUND).join("incoming"));
+        if !replica_dir::has_replica(&self.from) {
+            fail!(NotFound, "{} lacks the pool's only replica; mount its disk", self.from.display());
+        }
+        replica_dir::create_for(&self.to, self.manager.account()?)?;
+        if draft.exists() {
+            std::fs::remove_dir_all(&draft)?;
+        }
+        std::fs::create_dir_all(draft.with_file_name(""))?;
+        self.manager.stop(&daemon).await?;
+        let lock = self.lock().await;
+        // It cannot start while the lock is held, and keeps trying.
+        let _ = self.manager.restart(&daemon).await;
+        let _lock = lock?;
+        notice(format_args!("copying the replica to {}", self.to.display()));
+        units::must_run(Command::new("cp").arg("-aT").arg(self.from.join(PRIVATE)).arg(&draft)).await?;
+        // The copy of the ballast reserves nothing. The store makes another.
+        let _ = std::fs::remove_file(draft.join("ballast"));
+        std::fs::rename(&draft, self.to.join(PRIVATE))?;
+        units::must_run(Command::new("sync").arg("-f").arg(&self.to)).await?;
+        // A store that waits for the lock has read the old directory's name.
+        self.manager.stop(&daemon).await?;
+        self.manager.change_dir(self.service, &self.to).await
+    }
+
+    async fn lock(&self) -> anyhow::Result<(PosixStorage, PosixFile)> {
+        let storage = PosixStorage::open(&self.from, PosixOptions::default())?;
+        let file = storage.open(&format!("{PRIVATE}/lock"), Access::ReadWrite).await?;
+        if !storage.try_lock(&file).await? {
+            fail!(Busy, "a store still uses {}; stop it", self.from.display());
+        }
+        Ok((storage, file))
+    }
+
+    async fn wait_until_complete(&self) -> anyhow::Result<()> {
+        let Self { local: Local { node, .. }, record, service, .. } = self;
+        let (mut seen_at, mut told_at) = (Instant::now(), Instant::now());
+        loop {
+            let survey = groups::stores(record, service.pool()).await.survey().await;
+            let own = survey.member(node).and_then(|member| member.replica.as_ref());
+            let is_new = own.is_some_and(|own| Path::new(&own.dir) == self.to && own.agreed > 0);
+            let seat = groups::of_stores(&survey).and_then(|mut group| group.seats.remove(node));
+            match seat.map(|seat| seat.condition) {
+                Some(Condition::Ready) if is_new && !survey.lacks_failover() => return Ok(()),
+                Some(Condition::CatchingUp(progress)) => {
+                    seen_at = Instant::now();
+                    if told_at.elapsed() > TELL_EVERY {
+                        told_at = seen_at;
+                        notice(format_args!("filling the replica: {progress}"));
+                    }
+                }
+                _ => (seen_at.elapsed() < WITHIN).then_some(()).with_context(|| {
+                    format!(
+                        "the store now uses {}, but its replica is not complete; see csnap health",
+                        self.to.display()
+                    )
+                })?,
+            }
+            sleep(LOOK_EVERY).await;
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Checks the health while there are receivers, and tells them the news.
+//!
+//! Every host checks, and puts what it finds into its report. The first host by name that answers decides and sends, a witness last. That
+//! needs no quorum, so the loss of the majority is reported too. Hosts that cannot reach each other each report their own side.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::Context;
+use csnap::{Cluster, Problem};
+use csnap_admin::installed::Installed;
+use csnap_admin::{PoolName, agents, one_line};
+use csnap_proto::Name;
+use tokio::task::spawn_local;
+use tokio::time::{Instant, sleep};
+
+use super::gossip;
+use super::state::{Daemon, TICK};
+use crate::ca;
+use crate::commands::view::{NO_SERVER, NO_SERVER_CURE};
+use crate::core::host::Host;
+use crate::core::incidents::{Finding, News, Sight, Survey, Watch};
+use crate::core::record::{Member, Record};
+use crate::notify::{Letter, Notifications, TimedOut};
+use crate::wire::{Request, Silence};
+
+const CHECK_EVERY: Duration = Duration::from_secs(10);
+
+/// A host whose check hangs for longer no longer counts as having looked.
+const SIGHT_LASTS: Duration = Duration::from_secs(60);
+
+/// The pause after a failed delivery doubles within this range.
+const RETRY: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(300)];
+
+pub(super) struct Notifier {
+    state: RefCell<Notifications>,
+    sight: RefCell<Option<(Instant, Sight)>>,
+    deliveries: RefCell<BTreeMap<Name, Delivery>>,
+}
+
+enum Delivery {
+    InFlight(Option<String>),
+    Failed { why: String, at: Instant, pause: Duration },
+}
+
+impl Notifier {
+    pub(super) fn open(layout: &Installed) -> Self {
+        Self { state: Notifications::read(layout).into(), sight: None.into(), deliveries: RefCell::default() }
+    }
+
+    pub(super) fn digest(&self) -> String {
+        self.state.borrow().digest()
+    }
+
+    pub(super) fn sight(&self) -> Option<Sight> {
+        self.sight.borrow().clone().filter(|(at, _)| at.elapsed() < SIGHT_LASTS).map(|(_, sight)| sight)
+    }
+
+    fn has_receivers(&self) -> bool {
+        self.state.borrow().receivers().next().is_some()
+    }
+}
+
+/// The change holds even if it cannot be saved, because a full disk must be reported too.
+fn change(host: &Daemon, change: impl FnOnce(&mut Notifications)) -> anyhow::Result<()> {
+    let mut state = host.notifier.state.borrow_mut();
+    let before = state.clone();
+    change(&mut state);
+    if *state == before { Ok(()) } else { state.write(&host.layout) }
+}
+
+/// Answers [`Request::MergeNotifications`].
+pub(super) fn merge(host: &Daemon, theirs: &Notifications) -> anyhow::Result<Notifications> {
+    change(host, |own| own.merge(theirs, ca::seconds()))?;
+    Ok(host.notifier.state.borrow().clone())
+}
+
+/// Leaves both hosts with the same state. A request that fails is repeated in the next round.
+pub(super) async fn exchange(host: &Daemon, other: &Host, their_digest: &str) {
+    if host.notifier.digest() != their_digest {
+        let request = Request::MergeNotifications(Box::new(host.notifier.state.borrow().clone()));
+        if let Ok(merged) = host.ask(other, &request).await {
+            let _ = merge(host, &merged);
+        }
+    }
+}
+
+pub(super) async fn run(host: &Rc<Daemon>) -> Infallible {
+    host.has_asked_all().await;
+    let decide = async {
+        let mut watch = Watch::default();
+        loop {
+            if let Ok(record) = host.record() {
+                decide(host, &record, &mut watch);
+            }
+            sleep(TICK).await;
+        }
+    };
+    let check = async {
+        loop {
+            let sight = if host.notifier.has_receivers() { Some(Box::pin(look(host)).await) } else { None };
+            host.notifier.sight.replace(sight.map(|sight| (Instant::now(), sight)));
+            sleep(if host.notifier.has_receivers() { CHECK_EVERY } else { TICK }).await;
+        }
+    };
+    tokio::select! {
+        never = decide => never,
+        never = check => never,
+    }
+}
+
+async fn look(host: &Daemon) -> Sight {
+    if host.layout.is_witness() {
+        let servers = host.record().map(|record| record.hosts(Member::is_server)).unwrap_or_default();
+        let [pool, check, severity, message, cure] =
+            [PoolName::FIRST.as_str(), "server", "down", NO_SERVER, NO_SERVER_CURE].map(str::to_owned);
+        let is_alone = !servers.iter().any(|server| host.answers(&server.name));
+        let findings = Vec::from_iter(is_alone.then_some(Finding { pool, check, severity, message, cure }));
+        return Sight { findings, is_blind: true };
+    }
+    let finding = |Problem { check, severity, message, cure, pool, .. }| Finding {
+        pool: pool.unwrap_or_else(|| PoolName::FIRST.to_string()),
+        check: check.to_owned(),
+        severity: severity.as_str().to_owned(),
+        message,
+        cure,
+    };
+    let is_blind = agents::status(&host.layout.run.join("agent.sock")).await.is_err();
+    let health = Cluster::new(&host.layout.run).on_event(|_| {}).health_of_all_pools().await;
+    Sight { findings: health.problems.into_iter().map(finding).collect(), is_blind }
+}
+
+fn decide(host: &Rc<Daemon>, record: &Record, watch: &mut Watch) {
+    let (notifier, now) = (&host.notifier, ca::seconds());
+    let others =
+        host.reports.borrow().clone().into_iter().filter_map(|(name, it)| Some((name, it.ok()?.sight?)));
+    let sights = BTreeMap::from_iter(others.chain(notifier.sight().map(|own| (host.node.clone(), own))));
+    let survey = Survey::of(&sights);
+    watch.note(&survey, &notifier.state.borrow().ledger, |name| record.members.contains_key(name), now);
+    let mut hosts = Vec::from_iter(sights.into_keys().filter_map(|name| record.host(&name).ok()));
+    hosts.sort_by_key(|it| record.is_witness(&it.name));
+    let is_reporter = hosts.first().is_some_and(|first| first.name == host.node);
+    if is_reporter {
+        let judge = |state: &mut Notifications| {
+            state.ledger.judge(&survey, watch, now);
+            state.ledger.forget_old(now);
+        };
+        let _ = change(host, judge);
+    }
+    let state = notifier.state.borrow();
+    let due = state.receivers().map(|(name, _)| (name.clone(), state.news_for(name)));
+    let due = BTreeMap::from_iter(due.filter(|(_, news)| is_reporter && !news.is_empty()));
+    let mut deliveries = notifier.deliveries.borrow_mut();
+    deliveries.retain(|name, it| due.contains_key(name) || matches!(it, Delivery::InFlight(_)));
+    for (name, news) in due {
+        let (failure, pause) = match deliveries.get(&name) {
+            None => (None, RETRY[0]),
+            Some(Delivery::Failed { why, at, pause }) if at.elapsed() >= *pause => {
+                (Some(why.clone()), RETRY[1].min(*pause * 2))
+            }
+            Some(_) => continue,
+        };
+        deliveries.insert(name.clone(), Delivery::InFlight(failure));
+        spawn_local(deliver(Rc::clone(host), name, news, hosts.clone(), pause));
+    }
+    let failures = deliveries.iter().filter_map(|(name, it)| match it {
+        Delivery::Failed { why, .. } | Delivery::InFlight(Some(why)) => Some(format!("{name}: {why}")),
+        Delivery::InFlight(None) => None,
+    });
+    let failures = failures.reduce(|all, next| format!("{all}; {next}"));
+    host.note("send notifications", failures.map_or(Ok(()), |why| Err(anyhow::Error::msg(why))));
+}
+
+/// If this host cannot send, as when it has no route out, each of the other `hosts` tries.
+async fn deliver(host: Rc<Daemon>, name: Name, news: News, hosts: Vec<Host>, pause: Duration) {
+    let mut result = deliver_here(&host, &name, &news).await;
+    let mut may_have_arrived = result.as_ref().is_err_and(anyhow::Error::is::<TimedOut>);
+    for other in hosts.iter().filter(|other| other.name != host.node) {
+        if result.is_ok() || may_have_arrived {
+            break;
+        }
+        match host.ask::<()>(other, &Request::Deliver(name.clone(), news.clone())).await {
+            Ok(()) => result = Ok(()),
+            Err(error) => {
+                may_have_arrived = Silence::of(&error).is_some() || one_line(&error) == TimedOut.to_string();
+            }
+        }
+    }
+    if let Err(error) = result {
+        let failed = Delivery::Failed { why: one_line(&error), at: Instant::now(), pause };
+        return drop(host.notifier.deliveries.borrow_mut().insert(name, failed));
+    }
+    tracing::info!("told {name} of {} incidents", news.len());
+    let _ = change(&host, |state| state.ledger.note_told(&name, &news));
+    host.notifier.deliveries.borrow_mut().remove(&name);
+    gossip::exchange_with_all(&host, &hosts).await;
+}
+
+/// Answers [`Request::Deliver`].
+pub(super) async fn deliver_here(host: &Daemon, name: &Name, news: &News) -> anyhow::Result<()> {
+    let target = host.notifier.state.borrow().target(name).cloned();
+    let target = target.with_context(|| format!("{} does not know the receiver yet", host.node))?;
+    target.send(&Letter::new(&host.node, news)).await
+}
