@@ -56,9 +56,13 @@ class Machine(Cluster):
         sh(f"ip link delete v{self.pid}")
         outer = self.harness.running.pop(self.home.name)
         os.kill(self.pid, signal.SIGKILL)
+        self.set_frozen(False)
         outer.wait()
         self.pid = 0
         subprocess.run(["find", self.cgroup, "-type", "d", "-delete"], check=False)
+
+    def set_frozen(self, is_frozen: bool) -> None:
+        (self.cgroup / "cgroup.freeze").write_text(str(int(is_frozen)))
 
     def path(self, path: str) -> Path:
         return Path(f"/proc/{self.pid}/root") / path
@@ -173,7 +177,9 @@ class Site:
         log(said)
 
     def add(self, name: str, package: str, address: str | None = None) -> Machine:
-        machine = Machine(self, name, address or next(self.addresses))
+        return self.start(Machine(self, name, address or next(self.addresses)), package)
+
+    def start(self, machine: Machine, package: str) -> Machine:
         self.all.append(machine)
         machine.boot()
         machine.install_package(package)
