@@ -27,7 +27,7 @@ pub const REQUEST_WITHIN: Duration = Duration::from_secs(15);
 /// How often an operation asks which server is active. This is short beside a lease, and longer than most operations.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-pub const WHO_MAY: &str = "run the command as root, or as the user of the agent; on an installed host, the group csnap-view may run the commands that only look";
+pub const WHO_MAY: &str = "run the command as root, or as the user of the agent; on an installed host, the group csnap-view may run the commands that only look, while csnap-host is up";
 
 /// A node's agent, up or not.
 #[derive(Clone, Debug)]

@@ -108,20 +108,27 @@ pub struct Health {
     /// See [`Status::survivable_losses`](crate::Status::survivable_losses). Of several pools, the least.
     pub survivable_losses: usize,
     lost_hosts: Vec<Name>,
+    volumes: Vec<Name>,
 }
 
 impl Health {
     /// For a cluster of which no daemon could be asked.
     fn unreached(finding: Finding, csnap: &str) -> Self {
         let problem = Problem::new("server", finding, csnap);
-        let (backups, verifications, lost_hosts) = Default::default();
-        Self { problems: vec![problem], survivable_losses: 0, backups, verifications, lost_hosts }
+        let (backups, verifications, lost_hosts, volumes) = Default::default();
+        Self { problems: vec![problem], survivable_losses: 0, backups, verifications, lost_hosts, volumes }
     }
 
     /// The severity of the worst problem.
     #[must_use]
     pub fn severity(&self) -> Severity {
         self.problems.iter().map(|problem| problem.severity).max().unwrap_or(Severity::Ok)
+    }
+
+    /// The volumes that were checked.
+    #[doc(hidden)]
+    pub fn volumes(&self) -> impl Iterator<Item = &Name> {
+        self.volumes.iter()
     }
 
     /// The names of all checks. None is ever renamed.
@@ -235,6 +242,7 @@ impl Observation {
         Health {
             problems,
             lost_hosts: self.lost_hosts().cloned().collect(),
+            volumes: self.status.volumes.iter().flatten().map(|it| it.name.clone()).collect(),
             survivable_losses: self.status.survivable_losses(),
             backups: self.status.volumes.iter().flatten().flat_map(Volume::last_backups).collect(),
             verifications: repo::health::verifications(

@@ -47,7 +47,7 @@ impl Health {
     fn add(
         &mut self,
         pool: PoolName,
-        Self { problems, backups, verifications, survivable_losses, .. }: Self,
+        Self { problems, backups, verifications, survivable_losses, volumes, .. }: Self,
     ) {
         for problem in problems {
             if !OF_THE_HOSTS.contains(&problem.check) {
@@ -55,6 +55,7 @@ impl Health {
                 self.problems.push(Problem { message, pool: Some(pool.to_string()), ..problem });
             }
         }
+        self.volumes.extend(volumes);
         self.backups.extend(backups);
         self.verifications.extend(verifications);
         self.survivable_losses = self.survivable_losses.min(survivable_losses);

@@ -66,7 +66,7 @@ pub fn list(dir: &Path) -> anyhow::Result<Vec<Row>> {
         name: name.clone(),
         kind: target.kind(),
         target: target.to_string(),
-        waiting: state.news_for(name).len(),
+        waiting: state.news().find(|(it, _)| it.0 == *name).map_or(0, |(_, news)| news.len()),
     };
     Ok(state.receivers().map(row).collect())
 }

@@ -41,9 +41,10 @@ pub(crate) struct Finding {
 /// What one host has found.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Sight {
-    pub(crate) findings: Vec<Finding>,
-    /// It has no agent to ask. Its findings count only if no host has one.
-    pub(crate) is_blind: bool,
+    /// By their [keys](Finding::key).
+    pub(crate) findings: BTreeMap<String, Finding>,
+    /// The pools whose agent it could ask. Its findings in another pool count only if no host could ask that one.
+    pub(crate) pools: BTreeSet<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -66,8 +67,11 @@ pub(crate) struct Incident {
     pub(crate) changed: i64,
     flaps: u32,
     /// The receivers that have got this serial number.
-    told: BTreeSet<Name>,
+    told: BTreeSet<Receiver>,
 }
+
+/// A receiver's name, and when it was added. One that is removed and added again is a new one.
+pub(crate) type Receiver = (Name, i64);
 
 /// The incidents that one message reports, by their keys. A test message has none.
 pub(crate) type News = BTreeMap<String, Incident>;
@@ -75,18 +79,27 @@ pub(crate) type News = BTreeMap<String, Incident>;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Ledger(BTreeMap<String, Incident>);
 
-/// The problems of all hosts, by their keys.
-pub(crate) struct Survey {
+/// The problems of all hosts.
+pub(crate) struct Survey<'a> {
+    /// By their keys.
     found: BTreeMap<String, (Finding, BTreeSet<Name>)>,
-    /// The hosts whose findings count.
-    seers: BTreeSet<Name>,
+    sights: &'a BTreeMap<Name, Sight>,
+    members: &'a BTreeSet<Name>,
 }
 
-/// Since when each problem has been present, or absent. Every host keeps this, so that any can decide at once.
+/// How long each problem has been present, or absent. Every host keeps this, so that any can decide at once.
 #[derive(Default)]
 pub(crate) struct Watch {
-    present_since: BTreeMap<String, i64>,
+    present: BTreeMap<String, Presence>,
     absent_since: BTreeMap<String, i64>,
+    noted_at: i64,
+}
+
+/// A problem that comes and goes adds its times up.
+struct Presence {
+    since: i64,
+    last_at: i64,
+    seconds: i64,
 }
 
 impl Finding {
@@ -94,60 +107,92 @@ impl Finding {
         self.severity == "down"
     }
 
-    /// The same while a problem's figures and details change: it has the message up to its first clause, without numbers.
-    fn key(&self) -> String {
+    /// Most other checks cannot run meanwhile.
+    fn is_outage(&self) -> bool {
+        self.is_down() && ["server", "replicas"].contains(&self.check.as_str())
+    }
+
+    /// The message up to its first clause, which says what the problem is about.
+    fn subject(&self) -> impl Iterator<Item = &str> {
         let message = self.message.strip_prefix(&format!("pool {}: ", self.pool)).unwrap_or(&self.message);
-        let clause =
-            [": ", ", ", " ("].iter().fold(message, |text, end| text.split(end).next().unwrap_or(text));
-        let words = clause.split(' ').filter(|word| !word.starts_with(|first: char| first.is_ascii_digit()));
-        format!("{} {} {}: {}", self.pool, self.check, self.severity, Vec::from_iter(words).join(" "))
+        [": ", ", ", " ("].iter().fold(message, |text, end| text.split(end).next().unwrap_or(text)).split(' ')
+    }
+
+    fn is_about(&self, host: &Name) -> bool {
+        self.subject().any(|word| word.trim_end_matches("'s") == host.as_str())
+    }
+
+    /// The same while a problem's figures and details change. `names` has those of the hosts and volumes, which may look like figures.
+    pub(crate) fn key(&self, names: &BTreeSet<Name>) -> String {
+        let is_figure = |word: &&str| {
+            let stem = word.split(['\'', '@']).next().unwrap_or(word);
+            word.starts_with(|first: char| first.is_ascii_digit())
+                && !stem.parse().is_ok_and(|name| names.contains(&name))
+        };
+        let words = Vec::from_iter(self.subject().filter(|word| !is_figure(word))).join(" ");
+        format!("{} {} {}: {words}", self.pool, self.check, self.severity)
     }
 }
 
-impl Survey {
-    pub(crate) fn of(sights: &BTreeMap<Name, Sight>) -> Self {
-        let are_all_blind = sights.values().all(|sight| sight.is_blind);
-        let mut survey = Self { found: BTreeMap::new(), seers: BTreeSet::new() };
-        for (host, sight) in sights.iter().filter(|(_, sight)| are_all_blind || !sight.is_blind) {
-            survey.seers.insert(host.clone());
-            for finding in &sight.findings {
-                let (_, hosts) =
-                    survey.found.entry(finding.key()).or_insert((finding.clone(), BTreeSet::new()));
-                hosts.insert(host.clone());
+impl<'a> Survey<'a> {
+    pub(crate) fn of(sights: &'a BTreeMap<Name, Sight>, members: &'a BTreeSet<Name>) -> Self {
+        let mut survey = Self { found: BTreeMap::new(), sights, members };
+        for (host, sight) in sights {
+            for (key, finding) in &sight.findings {
+                if survey.counts(host, &finding.pool) {
+                    survey
+                        .found
+                        .entry(key.clone())
+                        .or_insert((finding.clone(), BTreeSet::new()))
+                        .1
+                        .insert(host.clone());
+                }
             }
         }
         survey
     }
 
-    /// Whether the problem would have been found. Most checks need a server, and some see only their own host. An outage is over for
-    /// whoever finds none.
-    fn would_find(&self, incident: &Incident, is_member: impl Fn(&Name) -> bool) -> bool {
-        let has_outage = self.found.values().any(|(it, _)| it.is_down() && it.pool == incident.finding.pool);
-        let is_seen_again = incident.seen_on.iter().any(|host| self.seers.contains(host) || !is_member(host));
-        match incident.finding.check.as_str() {
-            "server" | "replicas" if incident.finding.is_down() => !has_outage,
-            _ => is_seen_again && (incident.finding.is_down() || !has_outage),
-        }
+    fn counts(&self, host: &Name, pool: &str) -> bool {
+        let can_ask = |sight: &Sight| sight.pools.contains(pool);
+        self.sights.get(host).is_some_and(|sight| can_ask(sight) || !self.sights.values().any(can_ask))
+    }
+
+    /// Whether the problem may only be out of sight. Some checks see only their own host, most need a server, and a later trouble of a host
+    /// or of its replica takes the place of an earlier one.
+    fn may_hide(&self, incident: &Incident, began: impl Fn(&String) -> i64) -> bool {
+        let Incident { finding, seen_on, since, .. } = incident;
+        let hides = |(key, (other, _)): (&String, &(Finding, _))| {
+            let is_worse = other.check == "nodes" || other.check == "replicas" && finding.check != "nodes";
+            let has_same_host =
+                || self.members.iter().any(|host| finding.is_about(host) && other.is_about(host));
+            other.is_outage() && other.pool == finding.pool
+                || !finding.is_outage() && is_worse && began(key) > *since && has_same_host()
+        };
+        let has_looked = |host| self.counts(host, &finding.pool) || !self.members.contains(host);
+        self.found.iter().any(hides) || !finding.is_outage() && !seen_on.iter().any(has_looked)
     }
 }
 
 impl Watch {
-    pub(crate) fn note(
-        &mut self,
-        survey: &Survey,
-        ledger: &Ledger,
-        is_member: impl Fn(&Name) -> bool,
-        now: i64,
-    ) {
-        let since = |times: &BTreeMap<String, i64>, key: &String| {
-            (key.clone(), times.get(key).map_or(now, |since| now.min(*since)))
-        };
-        self.present_since = survey.found.keys().map(|key| since(&self.present_since, key)).collect();
+    pub(crate) fn note(&mut self, survey: &Survey, ledger: &Ledger, now: i64) {
+        let step = (now - std::mem::replace(&mut self.noted_at, now)).clamp(0, LASTS_SECONDS);
+        self.present.retain(|_, it| (0..=QUIET_SECONDS).contains(&(now - it.last_at)));
+        for key in survey.found.keys() {
+            let it = self.present.entry(key.clone()).or_insert(Presence {
+                since: now,
+                last_at: now,
+                seconds: -step,
+            });
+            (it.last_at, it.seconds) = (now, it.seconds + step);
+        }
+        let open = |key: &String| ledger.0.get(key).filter(|it| it.event != Event::Resolved);
+        let began = |key: &String| open(key).map_or(self.present[key].since, |it| it.since);
         let absent = ledger
             .0
             .iter()
-            .filter(|(key, it)| !survey.found.contains_key(*key) && survey.would_find(it, &is_member));
-        self.absent_since = absent.map(|(key, _)| since(&self.absent_since, key)).collect();
+            .filter(|(key, it)| !survey.found.contains_key(*key) && !survey.may_hide(it, began));
+        let since = |key| self.absent_since.get(key).map_or(now, |since| now.min(*since));
+        self.absent_since = absent.map(|(key, _)| (key.clone(), since(key))).collect();
     }
 }
 
@@ -161,7 +206,9 @@ impl Incident {
 impl Ledger {
     /// For the host that decides.
     pub(crate) fn judge(&mut self, survey: &Survey, watch: &Watch, now: i64) {
-        for (key, since) in watch.present_since.iter().filter(|(_, since)| now - **since >= LASTS_SECONDS) {
+        for (key, Presence { since, .. }) in
+            watch.present.iter().filter(|(_, it)| it.seconds >= LASTS_SECONDS)
+        {
             let Some((finding, seen_on)) = survey.found.get(key).cloned() else { continue };
             let former = self.0.remove(key);
             let (event, since, flaps) = match &former {
@@ -197,15 +244,15 @@ impl Ledger {
         self.0.retain(|_, it| it.event != Event::Resolved || now - it.changed < KEPT_SECONDS);
     }
 
-    /// What a receiver that was added at `added` has yet to get. It does not learn of what had ended before.
-    pub(crate) fn news_for(&self, receiver: &Name, added: i64) -> News {
+    /// What a receiver has yet to get. It does not learn of what had ended before it was added.
+    pub(crate) fn news_for(&self, receiver: &Receiver) -> News {
         let is_news = |it: &Incident| {
-            !it.told.contains(receiver) && (it.event != Event::Resolved || it.changed > added)
+            !it.told.contains(receiver) && (it.event != Event::Resolved || it.changed > receiver.1)
         };
         self.0.iter().filter(|(_, it)| is_news(it)).map(|(key, it)| (key.clone(), it.clone())).collect()
     }
 
-    pub(crate) fn note_told(&mut self, receiver: &Name, news: &News) {
+    pub(crate) fn note_told(&mut self, receiver: &Receiver, news: &News) {
         for (key, sent) in news {
             if let Some(incident) = self.0.get_mut(key).filter(|it| it.serial == sent.serial) {
                 incident.told.insert(receiver.clone());
@@ -226,114 +273,4 @@ impl Ledger {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn name(text: &str) -> Name {
-        text.parse().unwrap()
-    }
-
-    fn finding(text: &str) -> Finding {
-        let (severity, check) =
-            if text.starts_with("no ") { ("down", "server") } else { ("warning", "nodes") };
-        let [pool, check, severity, message, cure] =
-            ["default", check, severity, text, "wait"].map(str::to_owned);
-        Finding { pool, check, severity, message, cure }
-    }
-
-    /// The host that decides, with one receiver that is always up.
-    #[derive(Clone, Default)]
-    struct Site {
-        ledger: Ledger,
-        now: i64,
-    }
-
-    impl Site {
-        /// Lets time pass while each host finds these problems. Returns what the receiver gets.
-        fn pass(
-            &mut self,
-            watch: &mut Watch,
-            seconds: i64,
-            hosts: &[(&str, &[&str])],
-        ) -> Vec<(Event, String)> {
-            let sight = |(host, found): &(&str, &[&str])| {
-                (
-                    name(host),
-                    Sight { findings: found.iter().copied().map(finding).collect(), is_blind: *host == "w" },
-                )
-            };
-            let (survey, mut got) = (Survey::of(&hosts.iter().map(sight).collect()), Vec::new());
-            for _ in 0..seconds / 10 {
-                self.now += 10;
-                watch.note(&survey, &self.ledger, |_| true, self.now);
-                self.ledger.judge(&survey, watch, self.now);
-                let news = self.ledger.news_for(&name("ops"), 0);
-                self.ledger.note_told(&name("ops"), &news);
-                got.extend(news.into_values().map(|it| (it.event, it.finding.message)));
-            }
-            got
-        }
-    }
-
-    const FULL: &str = "the disk of n2's replica is nearly full: 900M free";
-
-    fn events(got: Vec<(Event, String)>) -> Vec<Event> {
-        got.into_iter().map(|(event, _)| event).collect()
-    }
-
-    #[test]
-    fn a_lasting_problem_is_told_once_then_daily_and_at_its_end() {
-        let (mut site, watch) = (Site::default(), &mut Watch::default());
-        assert_eq!(site.pass(watch, 20, &[("n1", &["node n2 is down"])]), []);
-        assert_eq!(events(site.pass(watch, 600, &[("n1", &[FULL]), ("n2", &[FULL])])), [Event::Problem]);
-        let fuller: &[&str] = &["the disk of n2's replica is nearly full: 12M free"];
-        assert_eq!(events(site.pass(watch, 2 * 86_400, &[("n1", fuller)])), [Event::Reminder; 2]);
-        let other = "the disk of n1's replica is nearly full: 900M free";
-        let got = site.pass(watch, 600, &[("n1", &[other])]);
-        assert_eq!(got, [(Event::Problem, other.to_owned()), (Event::Resolved, fuller[0].to_owned())]);
-    }
-
-    #[test]
-    fn a_check_that_flaps_all_day_sends_a_few_messages() {
-        for period in [40, 100, 600, 3000] {
-            let (mut site, watch, mut got) = (Site::default(), &mut Watch::default(), Vec::new());
-            while site.now < 80_000 {
-                got.extend(site.pass(watch, period, &[("n1", &[FULL])]));
-                got.extend(site.pass(watch, period, &[("n1", &[])]));
-            }
-            got.extend(site.pass(watch, 3 * 3600, &[("n1", &[])]));
-            assert!(
-                (2..=10).contains(&got.len()) && got.last().unwrap().0 == Event::Resolved,
-                "{period}: {got:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn a_problem_does_not_end_because_nobody_can_see_it() {
-        let (mut site, watch) = (Site::default(), &mut Watch::default());
-        site.pass(watch, 60, &[("n1", &[]), ("n2", &[FULL])]);
-        assert_eq!(site.pass(watch, 600, &[("n1", &[]), ("w", &["no server answers"])]), []);
-        assert_eq!(events(site.pass(watch, 600, &[("w", &["no server answers"])])), [Event::Problem]);
-        assert_eq!(events(site.pass(watch, 600, &[("n2", &["no server: lockd is away"])])), [Event::Problem]);
-        assert_eq!(events(site.pass(watch, 600, &[("n2", &[])])), [Event::Resolved; 3]);
-    }
-
-    #[test]
-    fn another_host_goes_on_from_a_merged_ledger_and_repeats_nothing() {
-        let (mut first, mut second) = (Site::default(), Site::default());
-        let stale = first.ledger.clone();
-        first.pass(&mut Watch::default(), 60, &[("n1", &[FULL]), ("n2", &[FULL])]);
-        for ledger in [&first.ledger, &stale] {
-            second.ledger.merge(ledger);
-        }
-        let (watch, open) = (&mut Watch::default(), first.ledger.clone());
-        assert_eq!(second.pass(watch, 600, &[("n2", &[FULL])]), []);
-        assert_eq!(events(second.pass(watch, 600, &[("n2", &[])])), [Event::Resolved]);
-        first.ledger.merge(&second.ledger);
-        second.ledger.merge(&open);
-        assert_eq!(first.ledger, second.ledger);
-        assert_eq!(first.ledger.news_for(&name("late"), 0).len(), 1);
-        assert_eq!(first.ledger.news_for(&name("new"), second.now).len(), 0);
-    }
-}
+mod tests;

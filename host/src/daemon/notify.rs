@@ -3,13 +3,13 @@
 //! Every host checks, and puts what it finds into its report. The first host by name that answers decides and sends, a witness last. That
 //! needs no quorum, so the loss of the majority is reported too. Hosts that cannot reach each other each report their own side.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use csnap::{Cluster, Problem};
 use csnap_admin::installed::Installed;
 use csnap_admin::{PoolName, agents, one_line};
@@ -22,7 +22,7 @@ use super::state::{Daemon, TICK};
 use crate::ca;
 use crate::commands::view::{NO_SERVER, NO_SERVER_CURE};
 use crate::core::host::Host;
-use crate::core::incidents::{Finding, News, Sight, Survey, Watch};
+use crate::core::incidents::{Finding, News, Receiver, Sight, Survey, Watch};
 use crate::core::record::{Member, Record};
 use crate::notify::{Letter, Notifications, TimedOut};
 use crate::wire::{Request, Silence};
@@ -35,10 +35,14 @@ const SIGHT_LASTS: Duration = Duration::from_secs(60);
 /// The pause after a failed delivery doubles within this range.
 const RETRY: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(300)];
 
+/// The longest pause for a receiver that may have got the message, because it only failed to answer.
+const REPEAT_UNANSWERED_MAX: Duration = Duration::from_secs(3600);
+
 pub(super) struct Notifier {
     state: RefCell<Notifications>,
+    is_unsaved: Cell<bool>,
     sight: RefCell<Option<(Instant, Sight)>>,
-    deliveries: RefCell<BTreeMap<Name, Delivery>>,
+    deliveries: RefCell<BTreeMap<Receiver, Delivery>>,
 }
 
 enum Delivery {
@@ -48,7 +52,12 @@ enum Delivery {
 
 impl Notifier {
     pub(super) fn open(layout: &Installed) -> Self {
-        Self { state: Notifications::read(layout).into(), sight: None.into(), deliveries: RefCell::default() }
+        Self {
+            state: Notifications::read(layout).into(),
+            is_unsaved: false.into(),
+            sight: None.into(),
+            deliveries: RefCell::default(),
+        }
     }
 
     pub(super) fn digest(&self) -> String {
@@ -69,7 +78,13 @@ fn change(host: &Daemon, change: impl FnOnce(&mut Notifications)) -> anyhow::Res
     let mut state = host.notifier.state.borrow_mut();
     let before = state.clone();
     change(&mut state);
-    if *state == before { Ok(()) } else { state.write(&host.layout) }
+    if *state == before && !host.notifier.is_unsaved.get() {
+        return Ok(());
+    }
+    let saved = state.write(&host.layout);
+    host.notifier.is_unsaved.set(saved.is_err());
+    host.note("save the state of notifications", saved.as_ref().map_err(|it| anyhow!(one_line(it))).copied());
+    saved.context("the change holds, but is not saved on this host yet")
 }
 
 /// Answers [`Request::MergeNotifications`].
@@ -113,24 +128,31 @@ pub(super) async fn run(host: &Rc<Daemon>) -> Infallible {
 }
 
 async fn look(host: &Daemon) -> Sight {
+    let record = host.record().ok();
+    let (mut names, mut pools) =
+        (record.iter().flat_map(|it| it.members.keys().cloned()).collect(), BTreeSet::new());
     if host.layout.is_witness() {
-        let servers = host.record().map(|record| record.hosts(Member::is_server)).unwrap_or_default();
         let [pool, check, severity, message, cure] =
             [PoolName::FIRST.as_str(), "server", "down", NO_SERVER, NO_SERVER_CURE].map(str::to_owned);
-        let is_alone = !servers.iter().any(|server| host.answers(&server.name));
-        let findings = Vec::from_iter(is_alone.then_some(Finding { pool, check, severity, message, cure }));
-        return Sight { findings, is_blind: true };
+        let is_alone =
+            !record.iter().flat_map(|it| it.hosts(Member::is_server)).any(|it| host.answers(&it.name));
+        let finding = is_alone.then_some(Finding { pool, check, severity, message, cure });
+        return Sight { findings: finding.into_iter().map(|it| (it.key(&names), it)).collect(), pools };
     }
-    let finding = |Problem { check, severity, message, cure, pool, .. }| Finding {
-        pool: pool.unwrap_or_else(|| PoolName::FIRST.to_string()),
-        check: check.to_owned(),
-        severity: severity.as_str().to_owned(),
-        message,
-        cure,
-    };
-    let is_blind = agents::status(&host.layout.run.join("agent.sock")).await.is_err();
+    for pool in host.layout.pools() {
+        if agents::status(&pool.run.join("agent.sock")).await.is_ok() {
+            pools.insert(pool.pool.to_string());
+        }
+    }
     let health = Cluster::new(&host.layout.run).on_event(|_| {}).health_of_all_pools().await;
-    Sight { findings: health.problems.into_iter().map(finding).collect(), is_blind }
+    names.extend(health.volumes().cloned());
+    let finding = |Problem { check, severity, message, cure, pool, .. }| {
+        let (pool, severity) =
+            (pool.unwrap_or_else(|| PoolName::FIRST.to_string()), severity.as_str().to_owned());
+        let finding = Finding { pool, check: check.to_owned(), severity, message, cure };
+        (finding.key(&names), finding)
+    };
+    Sight { findings: health.problems.into_iter().map(finding).collect(), pools }
 }
 
 fn decide(host: &Rc<Daemon>, record: &Record, watch: &mut Watch) {
@@ -138,9 +160,10 @@ fn decide(host: &Rc<Daemon>, record: &Record, watch: &mut Watch) {
     let others =
         host.reports.borrow().clone().into_iter().filter_map(|(name, it)| Some((name, it.ok()?.sight?)));
     let sights = BTreeMap::from_iter(others.chain(notifier.sight().map(|own| (host.node.clone(), own))));
-    let survey = Survey::of(&sights);
-    watch.note(&survey, &notifier.state.borrow().ledger, |name| record.members.contains_key(name), now);
-    let mut hosts = Vec::from_iter(sights.into_keys().filter_map(|name| record.host(&name).ok()));
+    let members = record.members.keys().cloned().collect();
+    let survey = Survey::of(&sights, &members);
+    watch.note(&survey, &notifier.state.borrow().ledger, now);
+    let mut hosts = Vec::from_iter(sights.keys().filter_map(|name| record.host(name).ok()));
     hosts.sort_by_key(|it| record.is_witness(&it.name));
     let is_reporter = hosts.first().is_some_and(|first| first.name == host.node);
     if is_reporter {
@@ -150,23 +173,21 @@ fn decide(host: &Rc<Daemon>, record: &Record, watch: &mut Watch) {
         };
         let _ = change(host, judge);
     }
-    let state = notifier.state.borrow();
-    let due = state.receivers().map(|(name, _)| (name.clone(), state.news_for(name)));
-    let due = BTreeMap::from_iter(due.filter(|(_, news)| is_reporter && !news.is_empty()));
+    let due = BTreeMap::from_iter(notifier.state.borrow().news().filter(|_| is_reporter));
     let mut deliveries = notifier.deliveries.borrow_mut();
     deliveries.retain(|name, it| due.contains_key(name) || matches!(it, Delivery::InFlight(_)));
     for (name, news) in due {
         let (failure, pause) = match deliveries.get(&name) {
             None => (None, RETRY[0]),
             Some(Delivery::Failed { why, at, pause }) if at.elapsed() >= *pause => {
-                (Some(why.clone()), RETRY[1].min(*pause * 2))
+                (Some(why.clone()), *pause * 2)
             }
             Some(_) => continue,
         };
         deliveries.insert(name.clone(), Delivery::InFlight(failure));
         spawn_local(deliver(Rc::clone(host), name, news, hosts.clone(), pause));
     }
-    let failures = deliveries.iter().filter_map(|(name, it)| match it {
+    let failures = deliveries.iter().filter_map(|((name, _), it)| match it {
         Delivery::Failed { why, .. } | Delivery::InFlight(Some(why)) => Some(format!("{name}: {why}")),
         Delivery::InFlight(None) => None,
     });
@@ -175,8 +196,9 @@ fn decide(host: &Rc<Daemon>, record: &Record, watch: &mut Watch) {
 }
 
 /// If this host cannot send, as when it has no route out, each of the other `hosts` tries.
-async fn deliver(host: Rc<Daemon>, name: Name, news: News, hosts: Vec<Host>, pause: Duration) {
-    let mut result = deliver_here(&host, &name, &news).await;
+async fn deliver(host: Rc<Daemon>, receiver: Receiver, news: News, hosts: Vec<Host>, pause: Duration) {
+    let name = &receiver.0;
+    let mut result = deliver_here(&host, name, &news).await;
     let mut may_have_arrived = result.as_ref().is_err_and(anyhow::Error::is::<TimedOut>);
     for other in hosts.iter().filter(|other| other.name != host.node) {
         if result.is_ok() || may_have_arrived {
@@ -190,12 +212,13 @@ async fn deliver(host: Rc<Daemon>, name: Name, news: News, hosts: Vec<Host>, pau
         }
     }
     if let Err(error) = result {
+        let pause = pause.min(if may_have_arrived { REPEAT_UNANSWERED_MAX } else { RETRY[1] });
         let failed = Delivery::Failed { why: one_line(&error), at: Instant::now(), pause };
-        return drop(host.notifier.deliveries.borrow_mut().insert(name, failed));
+        return drop(host.notifier.deliveries.borrow_mut().insert(receiver, failed));
     }
     tracing::info!("told {name} of {} incidents", news.len());
-    let _ = change(&host, |state| state.ledger.note_told(&name, &news));
-    host.notifier.deliveries.borrow_mut().remove(&name);
+    let _ = change(&host, |state| state.ledger.note_told(&receiver, &news));
+    host.notifier.deliveries.borrow_mut().remove(&receiver);
     gossip::exchange_with_all(&host, &hosts).await;
 }
 

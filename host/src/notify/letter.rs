@@ -22,6 +22,7 @@ pub(crate) struct Letter {
     pub(super) subject: String,
     pub(super) text: String,
     pub(super) json: String,
+    pub(super) is_test: bool,
 }
 
 fn one_line(text: &str, chars_max: usize) -> String {
@@ -82,6 +83,6 @@ impl Letter {
             "content": String::from_iter(text.chars().take(CONTENT_CHARS_MAX)),
             "incidents": news.iter().map(as_json).collect::<Value>(),
         });
-        Self { subject, text, json: json.to_string() }
+        Self { subject, text, json: json.to_string(), is_test: news.is_empty() }
     }
 }

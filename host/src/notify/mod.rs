@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::letter::Letter;
 pub use self::target::Target;
 pub(crate) use self::target::TimedOut;
-use crate::core::incidents::{Ledger, News};
+use crate::core::incidents::{Ledger, News, Receiver};
 use crate::machine::files::{self, ADMINISTRATOR};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -59,8 +59,11 @@ impl Notifications {
         self.receivers.insert(name.clone(), Setting { changed, target });
     }
 
-    pub(crate) fn news_for(&self, name: &Name) -> News {
-        self.receivers.get(name).map(|it| self.ledger.news_for(name, it.changed)).unwrap_or_default()
+    /// Each receiver that has yet to get something, with that.
+    pub(crate) fn news(&self) -> impl Iterator<Item = (Receiver, News)> {
+        let receivers = self.receivers.iter().filter(|(_, it)| it.target.is_some());
+        let receivers = receivers.map(|(name, it)| (name.clone(), it.changed));
+        receivers.map(|it| (it.clone(), self.ledger.news_for(&it))).filter(|(_, news)| !news.is_empty())
     }
 
     pub(crate) fn merge(&mut self, other: &Self, now: i64) {

@@ -1,5 +1,7 @@
 //! Where a receiver gets its messages, and how one is sent there.
 
+use std::fs::File;
+use std::io::{Read, Seek};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -10,6 +12,8 @@ use csnap_admin::fail;
 use mail_builder::MessageBuilder;
 use mail_builder::headers::text::Text;
 use reqwest::Url;
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::process::{Pid, Signal, kill_process_group};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -110,7 +114,12 @@ impl Target {
                 Self::Mail { to, from } => mail(to, from.as_deref(), letter).await,
                 Self::Program(path) => {
                     let mut program = Command::new(check_program(path)?);
-                    feed(program.args([&letter.subject, &letter.text]), letter.json.as_bytes()).await
+                    feed(
+                        program.args([&letter.subject, &letter.text]),
+                        letter.json.as_bytes(),
+                        letter.is_test,
+                    )
+                    .await
                 }
             }
         };
@@ -167,28 +176,43 @@ async fn mail(to: &[String], from: Option<&str>, letter: &Letter) -> anyhow::Res
     // `sendmail` takes the line ends of Unix.
     let message = message.write_to_string()?.replace("\r\n", "\n");
     let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/usr/lib";
-    feed(sendmail.env("PATH", path).args(["-i", "--"]).args(to), message.as_bytes()).await
+    feed(sendmail.env("PATH", path).args(["-i", "--"]).args(to), message.as_bytes(), letter.is_test).await
 }
 
-/// Its complaints go to a file, because a mail server's child may keep them open for long after the program has ended.
-async fn feed(command: &mut Command, input: &[u8]) -> anyhow::Result<()> {
-    let (program, complaints) =
-        (command.as_std().get_program().display().to_string(), tempfile::NamedTempFile::new()?);
+/// Kills a program that is given up, with its children.
+struct ProcessGroup(Option<Pid>);
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        let _ = self.0.map(|leader| kill_process_group(leader, Signal::KILL));
+    }
+}
+
+/// Only a test shows the program's complaint, because that may have a secret.
+async fn feed(command: &mut Command, input: &[u8], is_test: bool) -> anyhow::Result<()> {
+    let program = command.as_std().get_program().display().to_string();
+    // A mail server's child may keep a pipe open for long after the program has ended, and the disk may be full.
+    let mut complaints = File::from(memfd_create("complaints", MemfdFlags::CLOEXEC)?);
     command
         .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
-        .stderr(complaints.reopen()?);
-    let mut child = command.kill_on_drop(true).spawn().with_context(|| format!("cannot run {program}"))?;
+        .stderr(complaints.try_clone()?);
+    let mut child = command.process_group(0).spawn().with_context(|| format!("cannot run {program}"))?;
+    let mut group = ProcessGroup(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
     let mut stdin = child.stdin.take().expect("it is piped");
     // A program need not read its input.
     let (_, status) = tokio::join!(async move { stdin.write_all(input).await }, child.wait());
-    let (status, said) = (status?, crate::machine::files::text(complaints.path()));
-    let said = said
-        .lines()
-        .last()
-        .map(|line| format!(": {}", String::from_iter(line.chars().take(COMPLAINT_CHARS_MAX))));
-    ensure!(status.success(), "{program} failed with {status}{}", said.unwrap_or_default());
+    // A mail server's child may still be delivering.
+    group.0 = None;
+    let status = status?;
+    ensure!(status.success() || is_test, "{program} failed with {status}; csnap notify test shows why");
+    let mut said = Vec::new();
+    complaints.rewind()?;
+    complaints.read_to_end(&mut said)?;
+    let last = |line: &str| format!(": {}", String::from_iter(line.chars().take(COMPLAINT_CHARS_MAX)));
+    let said = String::from_utf8_lossy(&said).lines().last().map(last).unwrap_or_default();
+    ensure!(status.success(), "{program} failed with {status}{said}");
     Ok(())
 }
 
@@ -203,6 +227,16 @@ mod tests {
         let refusal = Target::webhook("chat.example/hooks/secret").unwrap_err();
         assert_eq!(format!("{:?}", target.unwrap()), "https://chat.example:8443/…");
         assert!(!format!("{refusal:#}").contains("secret"));
+    }
+
+    #[tokio::test]
+    async fn only_a_test_shows_what_a_program_has_said() {
+        for is_test in [false, true] {
+            let error = feed(Command::new("sh").args(["-c", "echo hunter2 >&2; exit 1"]), b"", is_test)
+                .await
+                .unwrap_err();
+            assert_eq!(error.to_string().contains("hunter2"), is_test, "{error}");
+        }
     }
 
     #[test]
