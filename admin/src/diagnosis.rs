@@ -225,7 +225,10 @@ impl Survey {
                 Some((Failure::Full, why)) if self.outage().is_none() => {
                     found(why, &format!("free space on its disk; or, if the pool has become smaller, {WIPE}"))
                 }
-                Some((_, why)) => found(why, "free space on its disk, or replace the disk"),
+                Some((_, why)) => found(
+                    why,
+                    "check its disk; replace it with csnap store move-disk, or free space if it is full",
+                ),
                 None => found(
                     "its store runs, but the others do not hear it",
                     "check the network between the stores, including its MTU, and their logs",

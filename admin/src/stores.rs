@@ -364,6 +364,7 @@ impl Survey {
     /// Whether that is not so, although there is a witness and every replica is well.
     pub fn lacks_failover(&self) -> bool {
         self.leader().is_some_and(|leader| self.tiebreak(leader) == Tiebreak::NotReady)
+            && self.members().len() > 1
             && self.members().iter().all(|member| matches!(member.role, Role::Leader | Role::Follower))
     }
 

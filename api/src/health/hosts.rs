@@ -138,7 +138,12 @@ pub(super) fn quorum(seen: &Observation) -> Vec<Finding> {
                 Cure::csnap("start it; to replace it, see", "cluster token --help"),
             );
         }
+        let is_wiped = lockds
+            .replicas()
+            .iter()
+            .any(|it| it.reached && group::name(it) == name && !lockds.is_member(it.replica));
         let cure = match seen.has_members() {
+            _ if is_wiped => Cure::csnap("it has lost its directory, so run", format!("lockd add {name}")),
             true => Cure::program(format!("on {name}, run"), "systemctl restart csnap-lockd"),
             false => Cure::csnap("start it, or run", format!("lockd remove {name}")),
         };

@@ -24,6 +24,7 @@ const WITH_LOSSES: &[(&str, &str, &[&str])] = &[
     ("snapshot create", "force", &["guest_stopped"]),
     ("snapshot delete", "force", &["snapshot", "guest_stopped"]),
     ("snapshot rollback", "force", &["guest_stopped", "guest_overridden"]),
+    ("store move-disk", "force", &["space"]),
     ("store recover", "yes", &["replica", "guests_of_pool"]),
     ("volume delete", "now", &["trash_bypassed"]),
     ("volume rename", "force", &["backups", "stored_backup", "unlisted_backups"]),
@@ -43,7 +44,7 @@ const DESTROY_NOTHING: &str = "
     cluster join, cluster prepare-reboot, cluster set-address, cluster set-authority, cluster token, cluster upgrade, lock acquire,
     lock convert, lock run, lockd add, lockd move, lockspace create, lockspace migrate, manpages, node priority, node restart-exporter, notify add,
     pool add, pool create, pool upgrade, repo add, repo init, restore, salvage, send, server move, snapshot hold, snapshot priority,
-    snapshot rename, report, store add, store move, store move-disk, store scrub, trash keep, volume create, volume flatten, volume hold, volume limit, volume move,
+    snapshot rename, report, store add, store move, store scrub, trash keep, volume create, volume flatten, volume hold, volume limit, volume move,
     volume readopt";
 
 /// The commands that only read, or record what they have found.

@@ -77,11 +77,14 @@ pub(crate) enum StoreAction {
     /// Move this host's replica to a new disk.
     ///
     /// Mount the disk first, and add it to /etc/fstab. The replica is filled from the others while guests run, so the old disk may be
-    /// dead. The only replica of a pool is copied instead, and its guests must be stopped. The old files stay.
+    /// dead. The only replica of a pool is copied instead, and its guests must be stopped. The old files stay, in lost+found
+    /// below the old directory.
     MoveDisk {
         /// The replica's new directory, which must be empty. It may be the present one, if a new disk is mounted there.
         #[arg(value_name = "DIR")]
         to: PathBuf,
+        #[command(flatten)]
+        consent: super::consent::Consent,
     },
     /// List the last entries of a replica's journal, with their states.
     ///

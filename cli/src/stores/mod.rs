@@ -23,8 +23,11 @@ pub(crate) async fn run(dir: &Path, json: bool, action: StoreAction) -> anyhow::
         StoreAction::Recover { node, config, yes, dry_run } => {
             return recover::run(dir, json, &node, config, crate::args::consent::of(yes, dry_run)).await;
         }
-        StoreAction::MoveDisk { to } => {
-            let Moved { node, from, to } = disk::move_to(dir, &to).await?;
+        StoreAction::MoveDisk { to, consent } => {
+            let Moved { node, from, to } = match disk::move_to(dir, &to, consent.into()).await {
+                Err(error) => return output::dry_run(json, error),
+                Ok(moved) => moved,
+            };
             let [from, to] = [from, to].map(|dir| dir.to_string_lossy().into_owned());
             let rest = if from == to { String::new() } else { format!("; {from} is no longer used") };
             return match json {

@@ -1,31 +1,37 @@
 //! `csnap store move-disk`
 //!
-//! The other replicas fill the new directory while guests run. The only replica is copied instead. Either way the old files stay as they are,
-//! and one change of `store.toml` is the move. After an interruption, the store starts with the old directory or with the new one.
+//! The other replicas fill the new directory while guests run. The only replica is copied instead. One change of `store.toml` is the move,
+//! so after an interruption the store starts with the old directory or with the new one.
+//!
+//! Invariant: the members' record names the new directory before that gets any write, so a reinstalled host never starts the old one.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap::Cluster;
-use csnap_admin::process::notice;
+use csnap::{Cluster, Consent, Loss, PoolSpace, Volume};
+use csnap_admin::process::{notice, on_thread};
 use csnap_admin::{fail, scrub};
 use csnap_proto::Name;
 use csnap_storage::posix::{PosixFile, PosixOptions, PosixStorage};
 use csnap_storage::{Access, Storage};
 use csnap_store::state::PRIVATE;
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use tokio::process::Command;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::init;
 use super::local::{LOOK_EVERY, Local};
+use crate::core::changes::Change;
 use crate::core::record::{Duty, Record};
 use crate::core::service::Service;
+use crate::core::sizing::FREE_PERCENT_KEPT_MIN;
 use crate::core::steps::Condition;
 use crate::groups;
 use crate::machine::replica_dir::{self, LOST_AND_FOUND};
 use crate::machine::services::Manager;
 use crate::machine::{files, units};
+use crate::wire::Request;
 
 /// For the other replicas to take over, and for the new one to appear.
 const WITHIN: Duration = Duration::from_secs(30);
@@ -47,7 +53,7 @@ struct Move {
     to: PathBuf,
 }
 
-pub async fn move_to(dir: &Path, to: &Path) -> anyhow::Result<Moved> {
+pub async fn move_to(dir: &Path, to: &Path, consent: Consent) -> anyhow::Result<Moved> {
     let (local, pool) = (Local::new(dir)?, Cluster::new(dir));
     let (record, service) = (local.record()?, Service::Store(pool.own_pool()));
     let keys = files::keys(&local.layout, &service.daemon());
@@ -61,42 +67,93 @@ pub async fn move_to(dir: &Path, to: &Path) -> anyhow::Result<Moved> {
     let job = Move { manager: Manager::of(&local.layout), local, record, service, from, to };
     // Otherwise the command is being repeated.
     if job.from != job.to || !replica_dir::has_replica(&job.to) {
-        let status = Box::pin(pool.status()).await.ok();
-        job.check_target(status.as_ref().and_then(|it| it.pool.as_ref()).map_or(0, |pool| pool.used_bytes))?;
-        if job.record.hosts(|member| member.runs(service)).len() > 1 {
-            Box::pin(job.refill()).await?;
-        } else if let Some(volume) =
-            status.iter().flat_map(|it| it.volumes.iter().flatten()).find(|it| !it.attachments.is_empty())
-        {
+        let (status, is_only) =
+            (Box::pin(pool.status()).await.ok(), job.record.hosts(|it| it.runs(service)).len() == 1);
+        let attached =
+            status.iter().flat_map(|it| it.volumes.iter().flatten()).find(|it| !it.attachments.is_empty());
+        if is_only && !replica_dir::has_replica(&job.from) {
+            fail!(NotFound, "{} lacks the pool's only replica; mount its disk", job.from.display());
+        } else if let Some(Volume { name, .. }) = attached.filter(|_| is_only) {
             fail!(
                 Busy,
-                "{} is attached, and the pool stops while its only replica is copied; stop the guests first",
-                volume.name
+                "{name} is attached, and the pool stops while its only replica is copied; stop the guests first"
             );
-        } else {
-            Box::pin(job.copy()).await?;
         }
+        consent.check(job.check_target(status.and_then(|it| it.pool))?)?;
+        job.announce().await?;
+        if is_only { Box::pin(job.copy()).await? } else { Box::pin(job.refill()).await? }
     }
     job.manager.start_unless_running(&service.daemon()).await?;
     Box::pin(job.wait_until_complete()).await?;
+    let old = Some(job.from.clone()).filter(|from| *from != job.to);
+    // The old disk may be dead, or hang.
+    let set_aside =
+        on_thread(|| old.filter(|old| replica_dir::has_replica(old)).map(|old| replica_dir::set_aside(&old)));
+    let _ = timeout(TELL_EVERY, set_aside).await;
     Ok(Moved { node: job.local.node, from: job.from, to: job.to })
 }
 
 impl Move {
-    fn check_target(&self, data_bytes: u64) -> anyhow::Result<()> {
+    /// Whether an interrupted command has left its copy in the new directory.
+    fn has_own_copy(&self) -> bool {
+        let announced = self.manager.dir_in(&self.record, &self.local.node, self.service);
+        let has_moved = self.record.members[&self.local.node].replica_dirs.contains_key(&self.service.pool());
+        has_moved && announced.is_ok_and(|dir| dir == self.to) && replica_dir::has_replica(&self.to)
+    }
+
+    fn check_target(&self, space: Option<PoolSpace>) -> anyhow::Result<Vec<Loss>> {
         let (to, file) = (&self.to, files::config(&self.local.layout, &self.service.daemon()));
-        init::location_text(to)?;
         if let Some(outer) = to.ancestors().skip(1).find(|above| replica_dir::has_replica(above)) {
             fail!(Invalid, "{} has a replica; choose a place outside it", outer.display());
-        } else if to.is_file() || replica_dir::entries(to).next().is_some() {
+        } else if to.is_file() || replica_dir::entries(to).next().is_some() && !self.has_own_copy() {
             fail!(Exists, "{} is not an empty directory; name a new directory on the new disk", to.display());
+        } else if to
+            .ancestors()
+            .find_map(|path| statfs(path).ok())
+            .is_some_and(|it| it.filesystem_type() == TMPFS_MAGIC)
+        {
+            fail!(
+                Invalid,
+                "{} is in memory, and a reboot would erase it; name a directory on a disk",
+                to.display()
+            );
         }
         replica_dir::check_is_meant(&file, to)?;
         if *to == self.from {
             replica_dir::check_prepared(&file, to)?;
         }
         replica_dir::check_reserves_space(to)?;
-        replica_dir::check_has_room(to, data_bytes)
+        let data_bytes = space.as_ref().map_or(0, |space| space.used_bytes);
+        replica_dir::check_has_room(to, data_bytes)?;
+        let (left_bytes, pool) = (replica_dir::room_bytes(to, data_bytes)?, self.service.pool().to_string());
+        let shrunk =
+            space.and_then(|it| it.free_bytes).filter(|free| left_bytes < free / 100 * FREE_PERCENT_KEPT_MIN);
+        Ok(Vec::from_iter(shrunk.map(|free_bytes| Loss::Space {
+            pool,
+            node: self.local.node.clone(),
+            free_bytes,
+            left_bytes,
+        })))
+    }
+
+    async fn announce(&self) -> anyhow::Result<()> {
+        if self.from == self.to {
+            return Ok(());
+        }
+        if self.has_own_copy() {
+            let kept = replica_dir::set_aside(&self.to)?;
+            notice(format_args!(
+                "an interrupted move has left a copy, which is now in {}; you can delete that",
+                kept.display()
+            ));
+        }
+        let dir = Path::new("/").join(self.to.strip_prefix(self.local.layout.root()).unwrap_or(&self.to));
+        let change = Change::MoveReplica(
+            self.local.node.clone(),
+            self.service.pool(),
+            init::location_text(&dir)?.to_owned(),
+        );
+        self.local.ask_authority(&Request::Change(change)).await
     }
 
     async fn refill(&self) -> anyhow::Result<()> {
@@ -106,7 +163,7 @@ impl Move {
         else {
             fail!(
                 Busy,
-                "the pool needs the {service} of {node}; start the other replicas, and wait until they are complete"
+                "the pool needs the {service} of {node}; start the others, and wait until they are complete; if its disk is dead and they have missed writes, see csnap cluster recover --help"
             );
         };
         if group.is_complete(node) {
@@ -134,15 +191,12 @@ impl Move {
 
     /// The store is kept out by its own lock, so it runs again as soon as this command dies.
     async fn copy(&self) -> anyhow::Result<()> {
-        let (daemon, draft) = (self.service.daemon(), self.to.join(LOST_AND_FOUND).join("incoming"));
-        if !replica_dir::has_replica(&self.from) {
-            fail!(NotFound, "{} lacks the pool's only replica; mount its disk", self.from.display());
-        }
+        let (daemon, drafts) = (self.service.daemon(), self.to.join(LOST_AND_FOUND).join("incoming"));
         replica_dir::create_for(&self.to, self.manager.account()?)?;
-        if draft.exists() {
-            std::fs::remove_dir_all(&draft)?;
-        }
-        std::fs::create_dir_all(draft.with_file_name(""))?;
+        // The `cp` of an interrupted command may still be writing, until its directory is gone.
+        let _ = std::fs::remove_dir_all(&drafts);
+        std::fs::create_dir_all(&drafts).with_context(|| format!("cannot create {}", drafts.display()))?;
+        let draft = drafts.join(std::process::id().to_string());
         self.manager.stop(&daemon).await?;
         let lock = self.lock().await;
         // It cannot start while the lock is held, and keeps trying.
@@ -152,18 +206,25 @@ impl Move {
         units::must_run(Command::new("cp").arg("-aT").arg(self.from.join(PRIVATE)).arg(&draft)).await?;
         // The copy of the ballast reserves nothing. The store makes another.
         let _ = std::fs::remove_file(draft.join("ballast"));
-        std::fs::rename(&draft, self.to.join(PRIVATE))?;
         units::must_run(Command::new("sync").arg("-f").arg(&self.to)).await?;
         // A store that waits for the lock has read the old directory's name.
         self.manager.stop(&daemon).await?;
+        std::fs::rename(&draft, self.to.join(PRIVATE))?;
+        std::fs::File::open(&self.to)?.sync_all()?;
+        let _ = std::fs::remove_dir_all(&drafts);
         self.manager.change_dir(self.service, &self.to).await
     }
 
     async fn lock(&self) -> anyhow::Result<(PosixStorage, PosixFile)> {
         let storage = PosixStorage::open(&self.from, PosixOptions::default())?;
         let file = storage.open(&format!("{PRIVATE}/lock"), Access::ReadWrite).await?;
-        if !storage.try_lock(&file).await? {
-            fail!(Busy, "a store still uses {}; stop it", self.from.display());
+        // The kernel keeps the lock of a process that has ended until its last I/O has.
+        let until = Instant::now() + WITHIN;
+        while !storage.try_lock(&file).await? {
+            if Instant::now() > until {
+                fail!(Busy, "a store still uses {}; stop it", self.from.display());
+            }
+            sleep(LOOK_EVERY).await;
         }
         Ok((storage, file))
     }

@@ -56,7 +56,7 @@ pub async fn run(token_file: &Path, root: Option<&Path>) -> anyhow::Result<(Name
     let former = if is_repeated { None } else { former_node(&manager, &token, &record).await? };
     let inherited = Vec::from_iter(record.member(&host.name)?.services());
     for &service in inherited.iter().filter(|service| **service != Service::Lockd) {
-        let dir = manager.dir_in(&record, service)?;
+        let dir = manager.dir_in(&record, &host.name, service)?;
         let checked = replica_dir::check_is_own(&dir)
             .and(replica_dir::check_prepared(&files::config(&layout, &service.daemon()), &dir));
         checked.with_context(|| format!("{} has a {service}", host.name))?;
@@ -128,7 +128,8 @@ pub async fn run(token_file: &Path, root: Option<&Path>) -> anyhow::Result<(Name
     if !layout.is_witness() {
         reach::wait_until_serving(&Cluster::new(&layout.run)).await;
     }
-    let dirs = record.services().into_iter().filter_map(|service| manager.dir_in(&record, service).ok());
+    let dirs =
+        record.services().into_iter().filter_map(|service| manager.dir_in(&record, &host.name, service).ok());
     for dir in dirs {
         for kept in replica_dir::kept_aside(&dir) {
             notice(format_args!(

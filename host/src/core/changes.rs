@@ -52,6 +52,8 @@ pub(crate) enum Change {
         name: PoolName,
         is_forced: bool,
     },
+    /// The host is about to move its replica of the pool to this directory.
+    MoveReplica(Name, PoolName, String),
 }
 
 impl Change {
@@ -110,7 +112,14 @@ impl Change {
                 sizing::set_replicas(record, seen, *pool, *count, hosts)
             }
             Self::AddPool { name, pool, hosts } => pools::add(record, seen, *name, pool, hosts),
-            Self::RemovePool { name, .. } => pools::remove(record, *name),
+            Self::RemovePool { name, .. } => {
+                record.members.values_mut().for_each(|member| drop(member.replica_dirs.remove(name)));
+                pools::remove(record, *name)
+            }
+            Self::MoveReplica(name, pool, dir) => {
+                record.member_mut(name)?.replica_dirs.insert(*pool, dir.clone());
+                Ok(())
+            }
         }
     }
 
@@ -121,7 +130,7 @@ impl Change {
             record.members.values().any(|it| matches!(it.duty(service), Some(Duty::Adding | Duty::Removing)))
         };
         match self {
-            Self::Invite { .. } | Self::RemovePool { .. } => false,
+            Self::Invite { .. } | Self::RemovePool { .. } | Self::MoveReplica(..) => false,
             Self::Replace { old, new } => is_changing(old) || is_changing(new),
             Self::Fill(name) | Self::Remove(name) => is_changing(name) || has_changing(Service::Lockd),
             Self::FillPool(_, name) | Self::SetAddress(Host { name, .. }, _) => is_changing(name),
@@ -212,8 +221,10 @@ pub(crate) fn redeem(
         record.members.remove(&host.name).unwrap_or_default();
     duties.retain(|_, duty| *duty != Duty::Retired);
     duties.values_mut().filter(|duty| **duty == Duty::Active).for_each(|duty| *duty = Duty::Adding);
+    let replica_dirs = record.members.get(&host.name).map(|old| old.replica_dirs.clone()).unwrap_or_default();
     let (token, is_witness) = (Some(hash.to_owned()), record.invited_witnesses.remove(&host.name));
-    let member = Member { token, duties, successor, is_witness, ..Member::at(host.address.clone()) };
+    let member =
+        Member { token, duties, successor, is_witness, replica_dirs, ..Member::at(host.address.clone()) };
     record.members.insert(host.name.clone(), member);
     record.unfenced.retain(|(_, lost)| *lost != host.name);
     Ok((host, certificates))

@@ -31,7 +31,7 @@ pub(crate) struct Version {
     pub(crate) number: u64,
     /// Random. An authority that was restored from a backup may use a number twice.
     pub(crate) nonce: u32,
-    /// 1 once the record has further pools, a number of replicas, or a recovery, and 2 once it has a witness. A host daemon of format 0
+    /// 1 once the record has further pools, a number of replicas, or a recovery, and 2 once it has a witness or a moved replica. A host daemon of format 0
     /// drops this field with those, so its copy counts as older.
     #[serde(default)]
     pub(crate) format: u32,
@@ -148,6 +148,9 @@ pub(crate) struct Member {
     /// It runs no agent, and no service but lockd.
     #[serde(default)]
     pub(crate) is_witness: bool,
+    /// The replicas that it has moved out of their pool's directory. A reinstalled host must not start the older files there.
+    #[serde(default)]
+    pub(crate) replica_dirs: BTreeMap<PoolName, String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -316,8 +319,8 @@ impl Record {
 
     pub(crate) fn needed_format(&self) -> u32 {
         let has_new_fields = self.replicas.is_some() || !self.pools.is_empty() || self.recovery.is_some();
-        let has_witness =
-            !self.invited_witnesses.is_empty() || self.members.values().any(|member| member.is_witness);
-        self.version.format.max(if has_witness { 2 } else { has_new_fields.into() })
+        let is_special = |member: &Member| member.is_witness || !member.replica_dirs.is_empty();
+        let needs_two = !self.invited_witnesses.is_empty() || self.members.values().any(is_special);
+        self.version.format.max(if needs_two { 2 } else { has_new_fields.into() })
     }
 }

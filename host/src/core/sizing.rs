@@ -10,6 +10,9 @@ use super::record::{Duty, Member, Record, State};
 use super::service::Service;
 use super::steps::Seen;
 
+/// A new replica needs consent if it leaves its pool less than this share of the free space.
+pub(crate) const FREE_PERCENT_KEPT_MIN: u64 = 75;
+
 pub(crate) fn wanted(record: &Record, service: Service) -> usize {
     let pools = record.live_pools();
     let counted = pools.iter().filter(|(name, _)| service == Service::Lockd || **name == service.pool());

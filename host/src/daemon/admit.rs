@@ -16,6 +16,7 @@ use crate::core::changes::Change;
 use crate::core::host::Host;
 use crate::core::record::{Duty, Phase, Record, State};
 use crate::core::service::Service;
+use crate::core::sizing::FREE_PERCENT_KEPT_MIN;
 use crate::core::steps::Groups;
 use crate::machine::files;
 use crate::wire::{Request, Shrinkage, Silence};
@@ -26,9 +27,6 @@ const LISTS_WITHIN: Duration = Duration::from_secs(10);
 
 /// How long a daemon can take to notice a new certificate.
 const RELOADS_WITHIN: Duration = Duration::from_millis(1500);
-
-/// A new replica needs consent if it leaves its pool less than this share of the free space.
-const FREE_PERCENT_KEPT_MIN: u64 = 75;
 
 /// Tries a change, and finds the new replicas that are much smaller than their pool.
 pub(super) async fn preview(host: &Daemon, change: &Change) -> anyhow::Result<Vec<Shrinkage>> {
@@ -64,6 +62,7 @@ pub(super) async fn admit(host: &Daemon, change: &Change, is_trial: bool) -> any
     let known = host.own_record()?;
     let groups = match change {
         Change::Invite { host: new, .. } if !known.members.contains_key(&new.name) => Groups::new(),
+        Change::MoveReplica(..) => Groups::new(),
         _ => {
             tokio::join!(groups::look_patiently(&host.tls, &known), async {
                 gossip::exchange_patiently(host, &known.hosts(|it| it.state != State::Absent)).await

@@ -68,7 +68,7 @@ pub(super) async fn prepare(host: &Daemon, service: Service) -> anyhow::Result<O
     if file.exists() {
         fail!(Exists, "it has {}; stop that daemon, and remove the file", file.display());
     }
-    let dir = host.manager.dir_in(&record, service)?;
+    let dir = host.manager.dir_in(&record, &host.node, service)?;
     if replica_dir::entries(&dir).next().is_some()
         && !Applied::read(&host.layout).obsolete.contains(&service)
         && !is_replica_from_before_removal(host, &record, service, &dir).await
@@ -96,7 +96,7 @@ pub(super) async fn prepare(host: &Daemon, service: Service) -> anyhow::Result<O
 
 /// What the pool would have free on this host, once a new replica here is complete.
 pub(super) async fn room_for_replica(host: &Daemon, pool: PoolName) -> anyhow::Result<u64> {
-    let dir = host.manager.dir_in(&*host.record()?, Service::Store(pool))?;
+    let dir = host.manager.dir_in(&*host.record()?, &host.node, Service::Store(pool))?;
     ensure!(!replica_dir::has_replica(&dir), "the former replica takes an unknown part of the disk");
     replica_dir::room_bytes(&dir, data_bytes(host, Service::Store(pool)).await.unwrap_or(0))
 }
@@ -183,7 +183,7 @@ async fn take_on(
     service: Service,
     applied: &mut Applied,
 ) -> anyhow::Result<()> {
-    let (layout, dir) = (&host.layout, host.manager.dir_in(record, service)?);
+    let (layout, dir) = (&host.layout, host.manager.dir_in(record, &host.node, service)?);
     if is_replica_from_before_removal(host, record, service, &dir).await {
         applied.obsolete.insert(service);
         applied.write(layout)?;

@@ -103,7 +103,7 @@ pub(super) async fn begin_services(
             if service == Service::Lockd {
                 host.manager.retire(&daemon).await?;
                 files::set_aside(
-                    &host.manager.dir_in(record, service)?,
+                    &host.manager.dir_in(record, &host.node, service)?,
                     &format!("before-recovery-{}", recovery.id),
                 )?;
             } else {
@@ -123,7 +123,9 @@ pub(super) async fn begin_services(
         if service == Service::Lockd {
             let addresses = &Addresses::of(record, &host.node, PoolName::FIRST)?;
             let template = Template { layout: &host.layout, addresses, settings: &record.settings };
-            host.manager.set_up(service, &host.manager.dir_in(record, service)?, &template).await?;
+            host.manager
+                .set_up(service, &host.manager.dir_in(record, &host.node, service)?, &template)
+                .await?;
         }
     }
     Ok(())

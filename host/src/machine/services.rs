@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use csnap_admin::installed::Installed;
 use csnap_admin::{PoolName, agents, binary, fail};
+use csnap_proto::Name;
 use csnap_proto::message::local::ToAgent;
 use csnap_transport::Account;
 use rustix::process::{Pid, Signal, kill_process};
@@ -84,8 +85,11 @@ impl Manager {
         }
     }
 
-    pub(crate) fn dir_in(&self, record: &Record, service: Service) -> anyhow::Result<PathBuf> {
-        Ok(self.dir_of(service, record.live_pool(service.pool())?.replica_dir.as_deref()))
+    /// The same for a member, which may have moved its replica.
+    pub(crate) fn dir_in(&self, record: &Record, node: &Name, service: Service) -> anyhow::Result<PathBuf> {
+        let moved = record.members.get(node).and_then(|member| member.replica_dirs.get(&service.pool()));
+        let usual = record.live_pool(service.pool())?.replica_dir;
+        Ok(self.dir_of(service, moved.or(usual.as_ref()).map(String::as_str)))
     }
 
     /// The user and the group that the daemons run as. `None` if they run as the caller.

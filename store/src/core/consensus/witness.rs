@@ -77,11 +77,12 @@ pub(super) struct Witness {
 }
 
 /// Whether the group relies on the witness. With a `quorum` above a majority, the operator has chosen to wait for both replicas.
+/// A directory may be from before the second replica joined, so the configuration counts too.
 pub(super) fn is_witnessed(turn: &Turn) -> bool {
     let members = &turn.state().members;
     turn.settings().has_witness
         && turn.settings().quorum == 1
-        && members.0.len() > 1
+        && members.0.len().max(turn.settings().replicas.len()) > 1
         && members.voters().count() <= 2
 }
 
