@@ -15,7 +15,7 @@ from machines import Site, sh
 
 ADDRESS, SMTP_PORT, HTTP_PORT = "10.0.0.254", 2525, 8080
 SECRET = "T0KEN-of-the-webhook"
-PROGRAM = '#!/bin/sh\n{ cat; echo; } >>/mnt/shared/program.jsonl\n'
+PROGRAM = '#!/bin/sh\nprintf "%s\\n" "$(cat)" | flock /mnt/shared tee -a /mnt/shared/program.jsonl\n'
 
 
 class Webhook(BaseHTTPRequestHandler):

@@ -217,11 +217,10 @@ pub(crate) fn redeem(
         );
     };
     check_may_join(record, &host, answers(&host.name))?;
-    let Member { mut duties, successor, certificates, .. } =
+    let Member { mut duties, successor, certificates, replica_dirs, .. } =
         record.members.remove(&host.name).unwrap_or_default();
     duties.retain(|_, duty| *duty != Duty::Retired);
     duties.values_mut().filter(|duty| **duty == Duty::Active).for_each(|duty| *duty = Duty::Adding);
-    let replica_dirs = record.members.get(&host.name).map(|old| old.replica_dirs.clone()).unwrap_or_default();
     let (token, is_witness) = (Some(hash.to_owned()), record.invited_witnesses.remove(&host.name));
     let member =
         Member { token, duties, successor, is_witness, replica_dirs, ..Member::at(host.address.clone()) };

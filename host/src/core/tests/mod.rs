@@ -255,10 +255,12 @@ fn a_reinstalled_host_takes_its_duties_on_again_unless_the_member_answers() {
         },
     );
     assert!(world.ask(&invite).unwrap_err().contains("is running"));
+    world.ask(&Change::MoveReplica(n(3), PoolName::FIRST, "/moved".into())).unwrap();
     world.down.insert(n(3));
     world.set(3, Condition::Away);
     world.ask(&invite).unwrap();
     assert!(redeem(&mut world.record.clone(), "h", b"key", |_| true, 0).is_err(), "it came back meanwhile");
     redeem(&mut world.record, "h", b"key", |_| false, 0).unwrap();
     assert_eq!(world.due(), [Step::Add(Service::Lockd, n(3)), Step::Add(Service::STORE, n(3))]);
+    assert_eq!(world.record.members[&n(3)].replica_dirs[&PoolName::FIRST], "/moved");
 }
