@@ -36,4 +36,6 @@ class Disk:
         """Its store must have ended. The exporters must then close its files by themselves."""
         unmount: list[str | Path] = ["umount", self.dir]
         self.harness.wait_until(f"{self.dir.name} is unused", lambda: subprocess.run(unmount, check=False, capture_output=True).returncode == 0)
+        # A namespace that is ending can keep the dead file system for a moment, and a new mount would get that.
+        self.harness.wait_until(f"{self.image.name} is detached", lambda: not subprocess.check_output(["losetup", "--associated", self.image]))
         self.mount()

@@ -3,7 +3,8 @@
 //! The other replicas fill the new directory while guests run. The only replica is copied instead. One change of `store.toml` is the move,
 //! so after an interruption the store starts with the old directory or with the new one.
 //!
-//! Invariant: the members' record names the new directory before that gets any write, so a reinstalled host never starts the old one.
+//! The members' record tells a reinstalled host where its replica is. It changes right before `store.toml`, after everything that can
+//! be refused, so it names the directory that has the newest writes.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,6 +18,7 @@ use csnap_storage::posix::{PosixFile, PosixOptions, PosixStorage};
 use csnap_storage::{Access, Storage};
 use csnap_store::state::PRIVATE;
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+use rustix::fs::StatVfsMountFlags;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -80,25 +82,48 @@ pub async fn move_to(dir: &Path, to: &Path, consent: Consent) -> anyhow::Result<
             );
         }
         consent.check(job.check_target(status.and_then(|it| it.pool))?)?;
-        job.announce().await?;
+        if job.from != job.to && job.has_own_copy() {
+            let kept = replica_dir::set_aside(&job.to)?;
+            notice(format_args!(
+                "an interrupted move has left a copy, which is now in {}; you can delete that",
+                kept.display()
+            ));
+        }
         if is_only { Box::pin(job.copy()).await? } else { Box::pin(job.refill()).await? }
+    } else {
+        job.announce().await?;
     }
     job.manager.start_unless_running(&service.daemon()).await?;
     Box::pin(job.wait_until_complete()).await?;
-    let old = Some(job.from.clone()).filter(|from| *from != job.to);
-    // The old disk may be dead, or hang.
-    let set_aside =
-        on_thread(|| old.filter(|old| replica_dir::has_replica(old)).map(|old| replica_dir::set_aside(&old)));
-    let _ = timeout(TELL_EVERY, set_aside).await;
+    job.retire_old().await;
     Ok(Moved { node: job.local.node, from: job.from, to: job.to })
 }
 
 impl Move {
+    fn is_announced(&self) -> bool {
+        self.manager.dir_in(&self.record, &self.local.node, self.service).is_ok_and(|dir| dir == self.to)
+    }
+
     /// Whether an interrupted command has left its copy in the new directory.
     fn has_own_copy(&self) -> bool {
-        let announced = self.manager.dir_in(&self.record, &self.local.node, self.service);
         let has_moved = self.record.members[&self.local.node].replica_dirs.contains_key(&self.service.pool());
-        has_moved && announced.is_ok_and(|dir| dir == self.to) && replica_dir::has_replica(&self.to)
+        has_moved && self.is_announced() && replica_dir::has_replica(&self.to)
+    }
+
+    /// Keeps any store from starting in the old directory. Its disk may be dead, or hang.
+    async fn retire_old(&self) {
+        let old = Some(self.from.clone()).filter(|from| *from != self.to);
+        let set_aside = on_thread(|| {
+            old.filter(|old| replica_dir::has_replica(old))
+                .map(|old| replica_dir::set_aside(&old))
+                .transpose()
+        });
+        if !matches!(timeout(TELL_EVERY, set_aside).await, Ok(Ok(Ok(_)))) {
+            notice(format_args!(
+                "warning: the outdated replica is still in {}; delete it, or remove its disk",
+                self.from.display()
+            ));
+        }
     }
 
     fn check_target(&self, space: Option<PoolSpace>) -> anyhow::Result<Vec<Loss>> {
@@ -137,15 +162,8 @@ impl Move {
     }
 
     async fn announce(&self) -> anyhow::Result<()> {
-        if self.from == self.to {
+        if self.is_announced() {
             return Ok(());
-        }
-        if self.has_own_copy() {
-            let kept = replica_dir::set_aside(&self.to)?;
-            notice(format_args!(
-                "an interrupted move has left a copy, which is now in {}; you can delete that",
-                kept.display()
-            ));
         }
         let dir = Path::new("/").join(self.to.strip_prefix(self.local.layout.root()).unwrap_or(&self.to));
         let change = Change::MoveReplica(
@@ -185,6 +203,8 @@ impl Move {
                 Busy,
                 "no other replica took over, so nothing was moved; see csnap health, and repeat the command"
             );
+        } else if let Err(error) = self.announce().await {
+            return self.manager.restart(&service.daemon()).await.and(Err(error));
         }
         self.manager.change_dir(*service, &self.to).await
     }
@@ -207,6 +227,7 @@ impl Move {
         // The copy of the ballast reserves nothing. The store makes another.
         let _ = std::fs::remove_file(draft.join("ballast"));
         units::must_run(Command::new("sync").arg("-f").arg(&self.to)).await?;
+        self.announce().await?;
         // A store that waits for the lock has read the old directory's name.
         self.manager.stop(&daemon).await?;
         std::fs::rename(&draft, self.to.join(PRIVATE))?;
@@ -215,7 +236,11 @@ impl Move {
         self.manager.change_dir(self.service, &self.to).await
     }
 
-    async fn lock(&self) -> anyhow::Result<(PosixStorage, PosixFile)> {
+    /// A failing disk may have become read-only. No store can run on that.
+    async fn lock(&self) -> anyhow::Result<Option<(PosixStorage, PosixFile)>> {
+        if rustix::fs::statvfs(&self.from)?.f_flag.contains(StatVfsMountFlags::RDONLY) {
+            return Ok(None);
+        }
         let storage = PosixStorage::open(&self.from, PosixOptions::default())?;
         let file = storage.open(&format!("{PRIVATE}/lock"), Access::ReadWrite).await?;
         // The kernel keeps the lock of a process that has ended until its last I/O has.
@@ -226,7 +251,7 @@ impl Move {
             }
             sleep(LOOK_EVERY).await;
         }
-        Ok((storage, file))
+        Ok(Some((storage, file)))
     }
 
     async fn wait_until_complete(&self) -> anyhow::Result<()> {
