@@ -118,6 +118,18 @@ pub enum Loss {
     },
     /// The locks and keys of `csnap lock` and `csnap kv` would be forgotten.
     Locks,
+    /// Copies would be promoted without the writes since their last run, and perhaps beside their primaries.
+    RecentWrites {
+        /// The copies.
+        volumes: Vec<Name>,
+        /// The age of the oldest one's data.
+        age_seconds: u64,
+    },
+    /// Volumes that were handed over would be writable again, although the other site may have been promoted.
+    SolePrimary {
+        /// The demoted volumes.
+        volumes: Vec<Name>,
+    },
 }
 
 fn as_text<S: serde::Serializer>(value: &impl fmt::Display, serializer: S) -> Result<S::Ok, S::Error> {
@@ -161,6 +173,21 @@ impl fmt::Display for Loss {
                 write!(
                     f,
                     "shrink the free space of the pool {pool} from {from} to {to}, to fit the smaller disk of {node}"
+                )
+            }
+            Self::RecentWrites { volumes, age_seconds } => {
+                let age = text::interval(std::time::Duration::from_secs((*age_seconds).max(1)));
+                write!(
+                    f,
+                    "go on from data that is up to {age} old, because the other site has not handed over {}",
+                    text::some_names(volumes)
+                )
+            }
+            Self::SolePrimary { volumes } => {
+                write!(
+                    f,
+                    "let both sites write {}, if the other has been promoted",
+                    text::some_names(volumes)
                 )
             }
             Self::Locks => write!(f, "forget all locks and keys"),

@@ -57,6 +57,15 @@ pub fn age(time: SystemTime) -> String {
     format!("{}{unit}", seconds / length)
 }
 
+/// The first few names, and the number of the others.
+pub fn some_names(all: &[Name]) -> String {
+    const SHOWN: usize = 3;
+    match all.len().checked_sub(SHOWN + 2) {
+        Some(more) => format!("{} and {} more", names(&all[..SHOWN]), more + 2),
+        None => names(all),
+    }
+}
+
 /// The time of a request.
 pub fn latency(micros: u64) -> String {
     match micros {

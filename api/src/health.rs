@@ -4,6 +4,7 @@ mod exporters;
 mod hosts;
 mod limits;
 mod merging;
+mod mirrors;
 mod pools;
 mod replicas;
 mod space;
@@ -142,7 +143,7 @@ type Finding = (Severity, String, Cure);
 
 type Check = fn(&Observation) -> Vec<Finding>;
 
-const CHECKS: [(&str, Check); 22] = [
+const CHECKS: [(&str, Check); 23] = [
     // First, because an expired certificate is the cause of whatever else is down.
     ("certificates", hosts::certificates),
     ("links", hosts::links),
@@ -166,6 +167,7 @@ const CHECKS: [(&str, Check); 22] = [
     ("merging", merging::merging),
     ("limits", limits::limits),
     ("unfinished", unfinished),
+    ("mirrors", mirrors::mirrors),
 ];
 
 impl Cluster {

@@ -36,6 +36,9 @@
 //! To cancel an operation, drop its future. The effect is that of a crash: a single request may or may not be done, and each long
 //! operation says what it leaves behind. All futures are `Send`.
 
+// The proof that a mirror's task is `Send` goes through all of its nested futures.
+#![recursion_limit = "256"]
+
 mod backup;
 mod base;
 mod cluster;
@@ -58,6 +61,7 @@ mod import;
 mod instance;
 mod label;
 mod merging;
+mod mirror;
 mod node;
 pub mod observation;
 mod origin;
@@ -106,6 +110,8 @@ pub use self::hold::{DEFAULT_OWNER, Holds};
 pub use self::image::Format;
 pub use self::import::Source;
 pub use self::label::Labels;
+pub use self::mirror::runner as mirror_runner;
+pub use self::mirror::{Mirror, MirrorOptions, MirrorRole, MirrorState, MirroredVolume, TokenOptions};
 pub use self::node::{PoolUpgrade, Priority, Sharing};
 pub use self::owner::Owner;
 pub use self::receive::{ReceiveOptions, Received};

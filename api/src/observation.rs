@@ -55,6 +55,7 @@ pub struct Observation {
     /// The nodes of this host.
     pub local: Vec<LocalNode>,
     pub schedules: Vec<Schedule>,
+    pub mirrors: Vec<crate::Mirror>,
     pub(crate) marked: Vec<Marked>,
     pub(crate) merge_backlog: BTreeMap<String, Backlog>,
     /// This host's certificates, with their expiry in seconds since 1970.
@@ -164,6 +165,7 @@ impl Site {
             status,
             local,
             schedules: Vec::new(),
+            mirrors: Vec::new(),
             marked: Vec::new(),
             merge_backlog: BTreeMap::new(),
             certificates,
@@ -195,6 +197,7 @@ impl Observation {
         self.status.volumes.iter_mut().flatten().for_each(|volume| volume.add_usage(&usage));
         self.relabel_exports(&mut session).await?;
         self.merge_backlog = crate::merging::backlog(&mut session).await?;
+        self.mirrors = crate::mirror::list(&mut session).await?;
         session.close().await;
         Ok(())
     }

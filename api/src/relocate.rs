@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Context;
 use csnap_backup::shell::millis;
-use csnap_proto::message::label::{KEEP, PENDING, RECEIVED, REPOSITORY, RESERVED, RESTORED, SECTOR};
+use csnap_proto::message::label::{FIRST_ID, KEEP, PENDING, RECEIVED, RESERVED, RESTORED, SECTOR};
 use csnap_proto::{Name, RequestToken, TRANSIT_PREFIX, Target};
 
 use crate::consent::Consent;
@@ -22,7 +22,7 @@ use crate::session::{Session, live};
 use crate::staging::Draft;
 use crate::{
     Cluster, DeleteOptions, HistoryEntry, Schedule, Scope, Snapshot, SnapshotRange, Volume, diff, label,
-    schedule,
+    repo, schedule,
 };
 
 const MARKER: &str = "csnap-move-";
@@ -91,7 +91,8 @@ struct Move<'a> {
 }
 
 impl Cluster {
-    /// Moves a detached volume to [another pool](Self::pool), with its snapshots, labels, holds, limits and schedule. A clone arrives
+    /// Moves a detached volume to [another pool](Self::pool), with its snapshots, labels, holds, limits, schedule, serial
+    /// number and earlier backups. A clone arrives
     /// as an independent volume, and the volume's own clones stay behind with the data that they need.
     ///
     /// The volume remains usable in this pool until the copy is complete. After an error or a cancellation, a second call goes on from
@@ -298,7 +299,11 @@ impl Move<'_> {
     async fn copy_policies(&self) -> anyhow::Result<()> {
         let Self { from, to, name, transit } = self;
         let volume = from.volume_with_usage(transit).await?;
-        self.copy_labels(&live(transit), &volume.labels, None).await?;
+        let mut labels = volume.labels.clone();
+        labels.entry(FIRST_ID.to_owned()).or_insert_with(|| volume.id.clone());
+        let mut session = from.session().await?;
+        let origins = repo::origins_after_move(&mut session, transit, &labels).await;
+        self.copy_labels(&live(transit), &labels, Some(session.finish(origins).await?)).await?;
         let (iops, bytes) =
             volume.limits.map_or((None, None), |limits| (limits.iops, limits.bytes_per_second));
         to.limit(transit, iops.or(Some(0)), bytes.or(Some(0))).await?;
@@ -320,7 +325,6 @@ impl Move<'_> {
         Ok(())
     }
 
-    /// The state of backups stays behind, because a repository tells volumes apart by their pool.
     async fn copy_labels(
         &self,
         target: &Target,
@@ -328,8 +332,12 @@ impl Move<'_> {
         also: Option<(String, Option<String>)>,
     ) -> Result<()> {
         let is_portable = |key: &str| match key.strip_prefix(KEEP) {
-            Some(owner) => ![PENDING, PIN].contains(&owner) && !owner.starts_with(REPOSITORY),
-            None => [RECEIVED, SECTOR].contains(&key) || !key.starts_with(RESERVED),
+            Some(owner) => ![PENDING, PIN].contains(&owner),
+            None => {
+                [RECEIVED, SECTOR, FIRST_ID].contains(&key)
+                    || repo::is_last_backup(key)
+                    || !key.starts_with(RESERVED)
+            }
         };
         let portable = labels.iter().filter(|(key, _)| is_portable(key));
         let mut changes = Vec::from_iter(portable.map(|(key, value)| (key.clone(), Some(value.clone()))));

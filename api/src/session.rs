@@ -51,6 +51,8 @@ pub(crate) struct Session {
     /// The newest term that serves.
     serves: watch::Receiver<Term>,
     consent: Consent,
+    /// Every agent is known to understand requests about mirrors.
+    pub(crate) knows_mirrors: bool,
     pub(crate) events: Events,
 }
 
@@ -70,6 +72,7 @@ impl Session {
             node,
             serves,
             consent: Consent::Withheld,
+            knows_mirrors: false,
             events,
         })
     }

@@ -15,6 +15,7 @@ mod lockd;
 pub(crate) mod lockspace;
 #[cfg(test)]
 mod losses;
+pub(crate) mod mirror;
 mod node;
 pub(crate) mod notify;
 mod pool;
@@ -186,8 +187,7 @@ pub(crate) enum Command {
     /// it. Clones can be snapshotted and cloned to any depth. An in-place parent that is detached, and unchanged since the
     /// snapshot, becomes thin; the command says so.
     Clone {
-        /// Snapshot to clone, as VOL@SNAP.
-        #[arg(value_parser = value::snapshot)]
+        /// Snapshot to clone, as VOL@SNAP. The name of a mirror's copy stands for its newest run.
         source: Selector,
         /// Name of the new volume.
         name: Name,
@@ -242,6 +242,12 @@ pub(crate) enum Command {
     /// Make a node's scheduled backups (started by the agent).
     #[command(hide = true)]
     BackupRunner(Daemon),
+    /// Run the pool's mirrors (started by the agent).
+    #[command(hide = true)]
+    MirrorRunner(Daemon),
+    /// Keep copies of volumes at a second site, and switch between the sites.
+    #[command(subcommand)]
+    Mirror(mirror::Mirror),
     /// Scrub a pool on a file system, if that is due (started by the agent).
     #[command(hide = true)]
     Scrubber(Daemon),
@@ -523,6 +529,7 @@ impl Command {
             | Self::Host(_)
             | Self::Devices(_)
             | Self::BackupRunner(_)
+            | Self::MirrorRunner(_)
             | Self::Scrubber(_) => true,
             Self::Store(store) => store.action.is_none(),
             Self::Lockd(lockd) => matches!(lockd.usage(), Ok(LockdUse::Daemon(_))),

@@ -78,6 +78,12 @@ pub(crate) fn agent(daemon: &Daemon) -> anyhow::Result<()> {
     std::thread::Builder::new()
         .name("csnap-freeze".into())
         .spawn(move || runtime.block_on(Box::pin(freezes)))?;
+    let mirror_runner = program("mirror-runner", &daemon.config, Some(std::process::id()), &hosts)?;
+    let (cluster, runtime) = (Cluster::new(&dir), csnap_transport::runtime::new()?);
+    let has_mirror = move || runtime.block_on(Box::pin(csnap::mirror_runner::is_needed(&cluster)));
+    std::thread::Builder::new()
+        .name("csnap-mirrors".into())
+        .spawn(move || keep_running(&mirror_runner, RUNNER_PAUSE, has_mirror))?;
     let runner = program("backup-runner", &daemon.config, Some(std::process::id()), &hosts)?;
     let has_repository = move || csnap::backup_runner::is_needed(&dir);
     std::thread::Builder::new()
@@ -107,7 +113,7 @@ fn installation_of(daemon: &Daemon) -> anyhow::Result<Installation> {
     Ok(installation)
 }
 
-/// Backups and scrubs have processes of their own, so that neither their load nor a fence of their reads affects the agent.
+/// Backups, mirrors and scrubs have processes of their own, so that neither their load nor a fence of their reads affects the agent.
 fn keep_running(program: &[OsString], pause: Duration, is_needed: impl Fn() -> bool) {
     loop {
         std::thread::sleep(pause);
@@ -130,14 +136,17 @@ pub(crate) fn scrubber(daemon: &Daemon) -> anyhow::Result<()> {
     block_on(tokio::task::LocalSet::new().run_until(Box::pin(scrub)))
 }
 
-/// `csnap backup-runner`
-pub(crate) fn backup_runner(daemon: &Daemon) -> anyhow::Result<()> {
+/// `csnap backup-runner` and `csnap mirror-runner`
+pub(crate) fn runner(
+    daemon: &Daemon,
+    run: impl AsyncFnOnce(Cluster) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let (config, _) = begin(daemon)?;
     // Guests come first.
     let _ = rustix::process::nice(5);
     let cluster = Cluster::new(config.agent_sock.parent().context("agent_sock is no file")?);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let result = runtime.block_on(csnap::backup_runner::run(cluster));
+    let result = runtime.block_on(Box::pin(run(cluster)));
     runtime.shutdown_background();
     result
 }

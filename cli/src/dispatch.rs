@@ -15,8 +15,8 @@ use tokio::time::sleep;
 use crate::args::repo::BackupUse;
 use crate::args::{self, Command, Config, LockdUse, ServerUse};
 use crate::commands::{
-    attach, cert, check, cluster, config, du, guest, health, history, lockd, lockspace, manual, node, notify,
-    pool, repo, salvage, schedule, snapshot, status, top, transfer, trash, volume, web,
+    attach, cert, check, cluster, config, du, guest, health, history, lockd, lockspace, manual, mirror, node,
+    notify, pool, repo, salvage, schedule, snapshot, status, top, transfer, trash, volume, web,
 };
 use crate::monitor::metrics;
 use crate::{daemon, output, stores};
@@ -144,6 +144,7 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
             }
         },
         Command::Restore(restore) => Box::pin(repo::restore(cluster, json, restore)).await,
+        Command::Mirror(command) => Box::pin(mirror::run(cluster, json, command)).await,
         Command::Repo(command) => Box::pin(repo::run(cluster, json, command)).await,
         Command::Send { what, rate, resume, keep_base } => {
             let options = SendOptions::new()
@@ -213,6 +214,7 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
         | Command::Host(_)
         | Command::Devices(_)
         | Command::BackupRunner(_)
+        | Command::MirrorRunner(_)
         | Command::Scrubber(_)
         | Command::Export(_) => {
             bail!("internal error: this command was dispatched to the wrong handler")

@@ -75,7 +75,8 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         }
         Command::Host(daemon) => daemon::host(&daemon)?,
         Command::Devices(daemon) => daemon::devices(&daemon)?,
-        Command::BackupRunner(daemon) => daemon::backup_runner(&daemon)?,
+        Command::BackupRunner(daemon) => daemon::runner(&daemon, csnap::backup_runner::run)?,
+        Command::MirrorRunner(daemon) => daemon::runner(&daemon, csnap::mirror_runner::run)?,
         Command::Scrubber(daemon) => daemon::scrubber(&daemon)?,
         Command::Up(up) => up::run(dir, up)?,
         Command::Cluster(Cluster::Supervise { root }) => csnap_host::machine::supervise::supervise(&root)?,

@@ -1,13 +1,10 @@
 //! The text with which a new host finds the authority, verifies it, and proves that it was invited.
 
-use std::io::IsTerminal;
-use std::os::fd::AsFd;
 use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use csnap_admin::fail;
-use csnap_admin::process::notice;
 use serde::{Deserialize, Serialize};
 
 use crate::core::host::Host;
@@ -39,27 +36,10 @@ impl Token {
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 
-    /// Reads a token from a file, or from standard input if `file` is `-`. Every local user can read a command's arguments.
     pub(crate) fn read(file: &Path) -> anyhow::Result<Self> {
-        if file.to_string_lossy().trim_start().starts_with(PREFIX) && !file.exists() {
-            fail!(
-                Invalid,
-                "the token must not be an argument, which other users can see; replace it with csnap cluster token, and pass the new one on standard input or in a file"
-            );
-        } else if file != Path::new("-") {
-            return Self::decode(&config::read_secret(file)?);
-        } else if !std::io::stdin().is_terminal() {
-            let stdin = Path::new("/dev/stdin");
-            let open = std::io::stdin().as_fd().try_clone_to_owned()?.into();
-            return Self::decode(&config::read_open_secret(
-                open,
-                &stdin.canonicalize().unwrap_or(stdin.into()),
-            )?);
-        }
-        notice("paste the token, and press Enter");
-        let mut text = String::new();
-        while Self::decode(&text).is_err() && std::io::stdin().read_line(&mut text)? > "\n".len() {}
-        Self::decode(&text)
+        Self::decode(&config::read_token(file, (PREFIX, "csnap cluster token"), |text| {
+            Self::decode(text).is_ok()
+        })?)
     }
 
     /// Ignores the line breaks of a paste.

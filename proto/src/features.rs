@@ -44,6 +44,8 @@ pub enum Feature {
     /// In a replicated pool and on RADOS, a first write carries a note, which the server records if the writer is fenced. The stores know
     /// notes and batches of writes.
     Notes = 13,
+    /// The journal may hold mirrors, and servers keep guests off their copies.
+    Mirrors = 14,
 }
 
 impl Feature {

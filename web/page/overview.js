@@ -3,10 +3,13 @@
 import { chart, shownSample } from "./chart.js";
 import { choiceField, command, nameField } from "./commands.js";
 import { badge, card, faint, h, headings, table, volumeLink } from "./dom.js";
-import { ago, counted, latency, number, size } from "./format.js";
+import { ago, counted, duration, latency, number, size } from "./format.js";
 
 /** @type {Record<string, string>} */
 const TONES = { leader: "ok", follower: "ok", resyncing: "warning", away: "down" };
+
+/** @type {Record<string, string>} */
+const MIRROR_TONES = { ok: "ok", "handed-over": "ok", late: "warning", "two-primaries": "down" };
 
 /** @type {(overview: Overview) => Child} */
 export function overviewPage(overview) {
@@ -17,6 +20,7 @@ export function overviewPage(overview) {
     charts(overview),
     h("div.grid", {}, pools.map((pool) => poolCard(pool, overview.now_ms))),
     hosts(pools),
+    pools.map(mirrors),
     work(pools),
     pools.length > 0 && commands(pools),
   ];
@@ -141,6 +145,25 @@ function hosts(pools) {
   );
   const head = headings("Host", "State", "Server", "Replica", "Disk latency", "lockd", "Attached volumes");
   return card("Hosts", rows.length > 0 ? table("Hosts", head, [...rows, ...witnesses]) : faint("No host answers."));
+}
+
+/** @type {(pool: Pool) => Child} */
+function mirrors(pool) {
+  return pool.mirrors.map((mirror) => {
+    const rows = mirror.volumes.map((volume) =>
+      h(
+        pool.is_current ? "tr" : "tr.stale",
+        {},
+        h("th", { scope: "row" }, volume.name),
+        h("td", {}, volume.role),
+        h("td", {}, badge(volume.state, MIRROR_TONES[volume.state])),
+        h("td", {}, volume.lag_seconds === null ? faint("–") : duration(volume.lag_seconds)),
+        h("td", {}, volume.progress ? `${size(volume.progress.done_bytes)} of ${size(volume.progress.total_bytes)}` : faint("–")),
+      ),
+    );
+    const title = `Mirror ${mirror.name} of the pool ${pool.name}`;
+    return card(title, rows.length > 0 ? table(title, headings("Volume", "Role", "State", "Lag", "Arriving"), rows) : faint("It has no volume yet."));
+  });
 }
 
 /** @type {(pools: Pool[]) => Element} */

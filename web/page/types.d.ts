@@ -33,6 +33,7 @@ interface Pool {
   is_current: boolean;
   severity: Severity;
   hosts: Host[];
+  mirrors: { name: string; volumes: { name: string; role: string; state: string; lag_seconds: number | null; progress: Progress | null }[] }[];
   witnesses: Pick<Host, "name" | "state" | "lockd">[];
   replicas: { node: string; state: string; detail: string | null; disk_micros: number | null; refill: Progress | null }[];
   has_agent: boolean;

@@ -51,6 +51,7 @@ fn pool_json(name: PoolName, pool: &Pool, is_current: bool) -> Value {
         "hosts": hosts.collect::<Value>(),
         "witnesses": status.map(witnesses).unwrap_or_default(),
         "replicas": status.map(replicas).unwrap_or_default(),
+        "mirrors": seen.iter().flat_map(|seen| &seen.mirrors).map(mirror).collect::<Value>(),
         "has_agent": seen.as_ref().is_some_and(|seen| !seen.local.is_empty()),
         "is_answering": pool.is_answering(),
         "content": content.as_ref().map(content_json),
@@ -72,6 +73,17 @@ fn host(status: &Status, Node { name, state, agent, .. }: &Node, content: Option
         "has_authority": status.daemons.hosts.authority.as_ref().is_some_and(|(host, _)| host == name),
         "attached": volumes.filter(|volume| volume.writers().any(|writer| writer.node == *name)).count(),
     })
+}
+
+fn mirror(mirror: &csnap::Mirror) -> Value {
+    let volume = |it: &csnap::MirroredVolume| {
+        json!({
+            "name": it.name, "role": <&str>::from(it.role), "state": <&str>::from(it.state),
+            "lag_seconds": it.lag.map(|lag| lag.as_secs()),
+            "progress": it.progress.map(|(done_bytes, total_bytes)| json!({ "done_bytes": done_bytes, "total_bytes": total_bytes })),
+        })
+    };
+    json!({ "name": mirror.name, "volumes": mirror.volumes.iter().map(volume).collect::<Value>() })
 }
 
 fn lockd_of(status: &Status, host: &Name) -> Option<&'static str> {

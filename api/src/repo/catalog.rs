@@ -131,8 +131,9 @@ pub(super) fn find<'a>(history: &'a History, name: &str) -> anyhow::Result<Found
 
 /// The newest backup of a name may come from a cluster that was restored only as a test.
 pub(super) fn check_one_cluster(found: &[Found<'_>]) -> anyhow::Result<()> {
-    let records = BTreeMap::from_iter(found.iter().map(|it| (it.id, it.record)));
-    let newest = BTreeMap::from_iter(records.values().map(|record| (&record.cluster, record.finished_ms)));
+    let records =
+        BTreeMap::from_iter(found.iter().map(|it| (it.id, (it.volume.cluster, it.record.finished_ms))));
+    let newest = BTreeMap::from_iter(records.into_values());
     if newest.len() > 1 {
         let describe = |(id, at)| format!("{id:.8} (until {})", utc(system_time(WallMillis(at))));
         let all = newest.into_iter().map(describe).collect::<Vec<_>>().join(", ");
@@ -299,21 +300,34 @@ impl Repository {
 
     /// Of the [chosen](Self::of_cluster) clusters.
     pub(super) async fn history(&self) -> anyhow::Result<History> {
-        let Catalog { mut records, damaged } = self.named(self.core.catalog().await)?;
+        let Catalog { records, damaged } = self.named(self.core.catalog().await)?;
         for (id, fault) in damaged {
             self.cluster.events.notice(&format!("warning: the backup {id} is left out, because {fault}"));
         }
-        records.retain(|_, record| record.cluster.starts_with(&self.origin));
-        let (mut names, mut home) = (BTreeMap::new(), None);
+        let (mut names, mut moves, mut home) = (BTreeMap::new(), BTreeMap::new(), None);
         for cluster in BTreeSet::from_iter(records.values().map(|record| record.cluster.clone())) {
-            let members = self.named(self.core.inventory(&cluster).await)?.volumes.into_iter();
-            names.extend(members.map(|it| ((cluster.clone(), it.id, it.created_ms), it.name)));
+            let members = match self.named(self.core.inventory(&cluster).await) {
+                Err(_) if !cluster.starts_with(&self.origin) => continue,
+                inventory => inventory?.volumes,
+            };
+            for member in members {
+                let own = (cluster.clone(), member.id, member.created_ms);
+                moves.extend(member.moved_from.into_iter().map(|old| (old, own.clone())));
+                names.insert(own, member.name);
+            }
         }
         if let Some((mut session, view, pool)) = self.cluster.glance().await {
             names.extend(view.names(&pool));
+            moves.extend(view.moves(&pool));
             home = Some(pool);
             session.close().await;
         }
-        Ok(History { records, names, home })
+        let mut history = History { records, names, moves, home };
+        let is_chosen = |it: &Found<'_>| {
+            it.record.cluster.starts_with(&self.origin) || it.volume.cluster.starts_with(&self.origin)
+        };
+        let chosen = BTreeSet::from_iter(history.images().into_iter().filter(is_chosen).map(|it| it.id));
+        history.records.retain(|id, _| chosen.contains(id));
+        Ok(history)
     }
 }

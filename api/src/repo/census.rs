@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use csnap_backup::core::history::Identity;
 use csnap_backup::core::inventory::{Census, Inventory, Member, State};
 use csnap_backup::shell::millis;
 use csnap_backup::unless_full;
@@ -19,6 +20,27 @@ use crate::relocate::{departures, is_in_transit};
 use crate::schedule::{self, Schedule};
 use crate::session::Session;
 use crate::trash;
+
+/// On a volume that was moved: the pool, the id and the time of creation that it had before each of its last moves.
+const MOVED_FROM: &str = "csnap/moved-from";
+
+/// So many fit the value of a label.
+const ORIGINS_MAX: usize = 3;
+
+/// The label [`MOVED_FROM`] for the copy of a volume that has these labels.
+pub(crate) async fn origins_after_move(
+    session: &mut Session,
+    name: &Name,
+    labels: &Labels,
+) -> anyhow::Result<(String, Option<String>)> {
+    let (volume, pool) = (session.volume(name).await?, session.pool_toml().await?.id);
+    let own = format!("{pool}/{}/{}", volume.id.0, volume.created.0);
+    let earlier = labels.get(MOVED_FROM).into_iter().flat_map(|all| all.split(' '));
+    Ok((
+        MOVED_FROM.to_owned(),
+        Some(Vec::from_iter([own.as_str()].into_iter().chain(earlier).take(ORIGINS_MAX)).join(" ")),
+    ))
+}
 
 /// The cluster's volumes, with their labels and schedules.
 pub(super) struct View {
@@ -51,6 +73,21 @@ impl View {
         self.named().map(|it| ((pool.to_owned(), it.id.0, it.created.0), it.name.clone())).collect()
     }
 
+    fn origins(&self, volume: VolumeId) -> Vec<Identity> {
+        let parse = |text: &str| match Vec::from_iter(text.split('/'))[..] {
+            [pool, id, created_ms] => Some((pool.to_owned(), id.parse().ok()?, created_ms.parse().ok()?)),
+            _ => None,
+        };
+        self.label(volume, MOVED_FROM).into_iter().flat_map(|all| all.split(' ')).filter_map(parse).collect()
+    }
+
+    /// Each identity that a volume had in another pool, with its present one.
+    pub(super) fn moves(&self, pool: &str) -> impl Iterator<Item = (Identity, Identity)> {
+        self.named().flat_map(move |it| {
+            self.origins(it.id).into_iter().map(move |old| (old, (pool.to_owned(), it.id.0, it.created.0)))
+        })
+    }
+
     pub(super) async fn census(&self, session: &mut Session, repository: &Name) -> anyhow::Result<Census> {
         let mut schedules = BTreeMap::new();
         for schedule in &self.schedules {
@@ -68,6 +105,7 @@ impl View {
                 name: volume.name.clone(),
                 schedule: to_value(schedule.map(StoredSchedule::of).transpose()?)?,
                 restored_from: restored_from.map(str::to_owned),
+                moved_from: self.origins(volume.id),
                 state: State::Live,
             };
             volumes.push((member, belongs));

@@ -36,7 +36,7 @@ impl Repository {
             return Ok(Vec::new());
         };
         let (history, mut inventories) = (self.history().await?, BTreeMap::new());
-        for cluster in BTreeSet::from_iter(history.records.values().map(|record| record.cluster.as_str())) {
+        for cluster in BTreeSet::from_iter(history.images().into_iter().map(|it| it.volume.cluster)) {
             inventories.insert(cluster, self.named(self.core.inventory(cluster).await)?);
         }
         let rule = |it: &Found<'_>, period_ms: Option<u64>| {

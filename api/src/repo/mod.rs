@@ -29,9 +29,11 @@ pub(crate) mod state;
 
 pub use self::backup::BackedUp;
 pub use self::catalog::{StoredBackup, StoredSnapshot};
+pub(crate) use self::census::origins_after_move;
 pub use self::handle::{Repository, RepositoryCheck};
 pub use self::health::LastVerification;
 pub(crate) use self::properties::source_of;
 pub use self::restore::{RestoreAllOptions, RestoreOptions, Restored};
 pub use self::settings::Location;
+pub(crate) use self::state::is_last_backup;
 pub use self::state::{LastBackup, RunningBackup};

@@ -272,7 +272,7 @@ fn give_way_after(error: anyhow::Error) -> anyhow::Result<()> {
     if is_fenced(&error) || error.is::<Stalled>() { Err(error) } else { Ok(()) }
 }
 
-fn is_fenced(error: &anyhow::Error) -> bool {
+pub(crate) fn is_fenced(error: &anyhow::Error) -> bool {
     crate::error::reason_of(error) == Some(crate::Reason::Fenced)
 }
 

@@ -28,6 +28,11 @@ pub(super) fn last_id_key(repository: &Key) -> String {
     format!("csnap/backup-id/{:.16}", repository.id())
 }
 
+/// Whether a label says which backup of its volume is the last in a repository.
+pub(crate) fn is_last_backup(key: &str) -> bool {
+    key.starts_with(LAST) || key.starts_with("csnap/backup-id/")
+}
+
 /// The repository and the time of the last run of the schedule that was backed up.
 pub(super) const LAST_RUN: &str = "csnap/backup-run";
 
@@ -242,7 +247,8 @@ impl Repository {
         let correct = async {
             let bases = base::kept(&mut session, &owner).await?;
             let records = session.during(async { Ok(self.core.catalog().await?.records) }).await?;
-            let history = History { records, names: view.names(&pool), home: None };
+            let history =
+                History { records, names: view.names(&pool), moves: view.moves(&pool).collect(), home: None };
             let (mut good, mut stored) = (BTreeMap::<_, Vec<u64>>::new(), BTreeSet::new());
             for it in history.images() {
                 let is_lost = lost.iter().any(|(id, image)| {

@@ -70,13 +70,15 @@ impl Incoming {
     }
 }
 
-async fn write(writer: &Writer, item: Item) -> anyhow::Result<(u64, u64)> {
+/// Returns the range of the item.
+pub(super) async fn write(writer: &Writer, item: Item) -> anyhow::Result<(u64, u64)> {
     let (offset, length) = match item.what {
         What::Data { offset } => (offset, item.content.len() as u64),
         What::Zeros { offset, length } | What::Known { offset, length, .. } => (offset, length),
         What::Header(_) | What::End => fail!(Damaged, "the stream is damaged: it has a second header"),
     };
-    if length > PIECE_BYTES || offset.saturating_add(length) > writer.volume.size_bytes() {
+    let is_too_long = length > PIECE_BYTES && !matches!(item.what, What::Zeros { .. });
+    if is_too_long || offset.saturating_add(length) > writer.volume.size_bytes() {
         fail!(Damaged, "the stream is damaged: invalid record of {length} bytes at offset {offset}");
     }
     match item.what {

@@ -13,13 +13,15 @@ use csnap_proto::message::operate::OperatorRequest;
 use csnap_proto::{Name, RequestToken, Target, WallMillis};
 use csnap_storage::Storage;
 use csnap_storage::pool::PoolStorage;
+use futures_util::TryStreamExt;
 use tokio::sync::Mutex;
 
-use crate::copy::{Before, attach, for_each_piece, put, release, total, without, zero};
+use super::{Delta, incoming};
+use crate::copy::{Before, PIECES_AT_ONCE, attach, put, release, zero};
 use crate::error::fail;
 use crate::resize::resize_detached;
 use crate::session::{Session, live};
-use crate::sparse;
+use crate::stream::Item;
 
 /// The guests keep a twentieth of the pool within these bounds. The upper one is twice the level at which a server begins to empty the trash.
 const RESERVE_BYTES: (u64, u64) = (16 << 20, 2 << 30);
@@ -131,15 +133,17 @@ impl Writer {
         (source, from): (&mut Session, &'a Volume),
         ranges: &[(u64, u64)],
     ) -> anyhow::Result<impl Future<Output = anyhow::Result<()>> + use<'a>> {
-        let data = sparse::data_in(source, from, ranges).await?;
-        let (holes, events) = (without(ranges, &data), source.events.clone());
-        self.room.check(total(&data)).await?;
+        let (delta, events) = (Delta::of(source, from, ranges).await?, source.events.clone());
+        self.room.check(delta.data_bytes()).await?;
         Ok(async move {
-            for (offset, length) in holes {
-                self.zero(offset..offset + length).await?;
-            }
-            let copy = |offset, len| async move { self.write(offset, from.read(offset, len).await?).await };
-            for_each_piece(&data, &events, copy).await
+            let progress = &events.progress(delta.data_bytes());
+            let write = |item: Item| async move {
+                let bytes = item.content.len() as u64;
+                incoming::write(self, item).await.map(|_| progress.advance(bytes))
+            };
+            delta.items(from).try_for_each_concurrent(PIECES_AT_ONCE, write).await?;
+            progress.advance_to(delta.data_bytes());
+            Ok(())
         })
     }
 

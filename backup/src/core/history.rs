@@ -18,6 +18,9 @@ pub const VOLUME_EPOCH: &str = "volume_epoch";
 pub const FOLLOWS: &str = "follows";
 pub const BESIDE: &str = "beside_ms";
 
+/// A volume's cluster, id and time of creation.
+pub type Identity = (String, u64, u64);
+
 /// Identifies a volume for good.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VolumeKey<'a> {
@@ -42,7 +45,9 @@ pub struct Found<'a> {
 pub struct History {
     pub records: BTreeMap<BackupId, Record>,
     /// Volumes that are known apart from their backups, by cluster, id and time of creation.
-    pub names: BTreeMap<(String, u64, u64), Name>,
+    pub names: BTreeMap<Identity, Name>,
+    /// The volumes that have moved to another pool, each with what it is there.
+    pub moves: BTreeMap<Identity, Identity>,
     /// The cluster of this host, if it has one.
     pub home: Option<String>,
 }
@@ -55,7 +60,9 @@ pub fn breaks<'a>(in_order: &[Found<'a>]) -> Vec<[Found<'a>; 2]> {
     for all in members.chunk_by(|a, b| a.volume == b.volume) {
         let mut by_id = all.to_vec();
         by_id.sort_by_key(|it| it.id);
-        for pair in by_id.windows(2).filter(|pair| was_unknown(pair[0], pair[1].image)) {
+        for pair in by_id.windows(2).filter(|pair| {
+            pair[0].record.cluster == pair[1].record.cluster && was_unknown(pair[0], pair[1].image)
+        }) {
             breaks.extend(all.iter().rfind(|it| it.id <= pair[0].id).map(|last| [*last, pair[1]]));
         }
     }
@@ -74,6 +81,16 @@ fn was_unknown(earlier: Found<'_>, image: &Image) -> bool {
 }
 
 impl History {
+    /// What a volume is after all its moves.
+    fn present<'a>(&'a self, volume: VolumeKey<'a>) -> VolumeKey<'a> {
+        let next = |old: &VolumeKey| {
+            let (cluster, id, created_ms) =
+                self.moves.get(&(old.cluster.to_owned(), old.id, old.created_ms?))?;
+            Some(VolumeKey { cluster, id: *id, created_ms: Some(*created_ms) })
+        };
+        std::iter::successors(Some(volume), next).take(self.moves.len() + 1).last().unwrap_or(volume)
+    }
+
     /// Volume by volume, the oldest image first. Those that are only parents come before all others.
     #[must_use]
     pub fn images(&self) -> Vec<Found<'_>> {
@@ -99,12 +116,14 @@ impl History {
                 let until = VolumeKey { created_ms: Some(it.record.finished_ms), ..it.volume };
                 it.volume = *known.range(it.volume..=until).next_back().expect("it has the first of them");
             }
+            it.volume = self.present(it.volume);
             it.name = names.entry(it.volume).or_insert(it.name);
         }
         all.sort_by_key(|it| (!it.image.only_parent, it.volume));
-        // Epochs are compared only between two breaks.
+        // Epochs are compared only within one pool, and between two breaks.
         let is_unbroken = |a: &Found<'_>, b: &Found<'_>| {
-            (a.image.only_parent, a.volume) == (b.image.only_parent, b.volume)
+            (a.image.only_parent, a.volume, &a.record.cluster)
+                == (b.image.only_parent, b.volume, &b.record.cluster)
                 && (a.image.only_parent || !was_unknown(*a, b.image))
         };
         for line in all.chunk_by_mut(is_unbroken) {

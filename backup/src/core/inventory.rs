@@ -10,7 +10,7 @@ use csnap_proto::Name;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::history::VolumeKey;
+use super::history::{Identity, VolumeKey};
 use super::repository::{Canary, Repository};
 use crate::Result;
 use crate::format::folder;
@@ -45,6 +45,9 @@ pub struct Member {
     pub schedule: Value,
     /// The id of the backup that it was restored from, a slash, and the id that the volume has there.
     pub restored_from: Option<String>,
+    /// What it was in other pools. Its backups from there count as its own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub moved_from: Vec<Identity>,
     pub state: State,
 }
 

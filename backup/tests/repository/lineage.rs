@@ -96,6 +96,7 @@ impl World {
             roll if count == 0 || roll < 6 && count < 3 => {
                 self.pool.last_id += 1;
                 let member = Member {
+                    moved_from: Vec::new(),
                     id: self.pool.last_id,
                     created_ms: now_ms,
                     name,

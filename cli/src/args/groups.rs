@@ -8,7 +8,7 @@ use clap::Command;
 pub(crate) const GROUPS: [(&str, &[&str]); 8] = [
     ("Volumes", &["volume", "snapshot", "clone", "schedule", "trash", "du", "history"]),
     ("Guests", &["attach", "detach", "qemu", "libvirt"]),
-    ("Backup", &["backup", "restore", "repo", "diff", "send", "receive"]),
+    ("Backup", &["backup", "restore", "repo", "mirror", "diff", "send", "receive"]),
     (
         "Cluster",
         &[

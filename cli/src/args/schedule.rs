@@ -123,7 +123,7 @@ fn parse_volume(text: &str) -> Result<String, csnap::NameError> {
     if is_pattern(text) { Ok(text.to_owned()) } else { Name::new(text).map(|name| name.to_string()) }
 }
 
-fn parse_every(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_every(text: &str) -> Result<Duration, String> {
     let is_allowed =
         |every: &Duration| u64::try_from(every.as_millis()).is_ok_and(|millis| EVERY_MS.contains(&millis));
     Some(quantity::duration(text)?)

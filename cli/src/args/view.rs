@@ -3,7 +3,7 @@
 use clap::ArgMatches;
 
 const COMMANDS: &str = "
-    cluster show, diff, du, health, history, lockd show, metrics, node list, notify list, pool list, schedule list, server show,
+    cluster show, diff, du, health, history, lockd show, metrics, mirror list, node list, notify list, pool list, schedule list, server show,
     snapshot list, snapshot show, status, store journal, store show, top, trash list, volume list, volume show, volume tree";
 
 /// The options of those commands, and of the commands above them, that name a file or an address.

@@ -57,8 +57,10 @@ impl GuestDisk {
             Some(_) => Some(Epoch(cluster.snapshot(&target).await?.epoch)),
             None => None,
         };
-        let volume = VolumeId::from_file_name(&cluster.volume(&target.volume).await?.id)
-            .context("the volume's id is invalid")?;
+        let of = cluster.volume(&target.volume).await?;
+        let own = VolumeId::from_file_name(&of.id).context("the volume's id is invalid")?;
+        let volume =
+            if snapshot.is_some() { own } else { csnap_proto::message::label::first_id(&of.labels, own) };
         let node_name = node_name(cluster.own_pool(), &target);
         // Of smaller sectors QEMU would read whole blocks and write them back, over what another host has written.
         let sector_bytes = if args.multi { MULTI_BLOCK_BYTES } else { cluster.sector_bytes(&target).await? };

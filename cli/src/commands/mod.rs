@@ -15,6 +15,7 @@ mod lineage;
 pub(crate) mod lockd;
 pub(crate) mod lockspace;
 pub(crate) mod manual;
+pub(crate) mod mirror;
 pub(crate) mod node;
 pub(crate) mod notify;
 pub(crate) mod pool;

@@ -114,8 +114,13 @@ pub(crate) async fn clone(
     labels: &Labels,
 ) -> anyhow::Result<()> {
     let options = VolumeOptions::new().labels(labels.clone());
-    let creating =
-        async { Ok(cluster.clone_snapshot_with(&cluster.resolve(of).await?, name, &options).await?) };
+    let creating = async {
+        let parent = match cluster.resolve(of).await? {
+            Target { volume, snapshot: None } => super::mirror::snapshot_of_copy(cluster, &volume).await?,
+            snapshot => snapshot,
+        };
+        Ok(cluster.clone_snapshot_with(&parent, name, &options).await?)
+    };
     let compare = async |existing: &Volume| {
         let requested = cluster.resolve(of).await.ok().map(|parent| parent.to_string());
         Differences::default()

@@ -268,6 +268,35 @@ impl Families {
                 last.taken.elapsed().unwrap_or_default().as_secs_f64(),
             );
         }
+        for (mirror, volume) in
+            seen.mirrors.iter().flat_map(|mirror| mirror.volumes.iter().map(move |it| (mirror, it)))
+        {
+            let labels = [("mirror", mirror.name.as_str()), ("volume", volume.name.as_str())];
+            let (role, state) = (("role", volume.role.into()), ("state", volume.state.into()));
+            self.gauge(
+                "mirror_state",
+                "1 for the volume's role and state in its mirror.",
+                &[labels[0], labels[1], role, state],
+                1.0,
+            );
+            if let Some(lag) = volume.lag {
+                self.gauge(
+                    "mirror_lag_seconds",
+                    "The age of the data in the volume's copy.",
+                    &labels,
+                    lag.as_secs_f64(),
+                );
+            }
+            if let Some((done_bytes, total_bytes)) = volume.progress {
+                let left = total_bytes.saturating_sub(done_bytes) as f64;
+                self.gauge(
+                    "mirror_left_bytes",
+                    "What has yet to arrive of the snapshot that the copy receives.",
+                    &labels,
+                    left,
+                );
+            }
+        }
         for check in Health::checks() {
             let worst = problems
                 .iter()

@@ -195,6 +195,17 @@ impl Volumes {
         Ok(SECTOR_BYTES_DEFAULT)
     }
 
+    /// The id from which the serial number of a volume or snapshot comes.
+    pub(super) async fn first_id(&self, identity: Identity) -> Result<VolumeId, OpenError> {
+        let request = PolicyRequest::Label { of: identity.into(), changes: Vec::new(), only_if: None };
+        match self.ask(OperatorRequest::Policy(request)).await? {
+            OperatorReply::Policy(PolicyReply::Labels(rows)) => Ok(rows
+                .first()
+                .map_or(identity.volume, |(_, labels)| label::first_id(labels, identity.volume))),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     /// The name that a volume or snapshot has now. Most likely it is still `last`.
     pub(super) async fn name_of(&self, identity: Identity, last: &Target) -> Result<Target, OpenError> {
         if self.look_up(last).await.is_ok_and(|found| found.identity == identity) {

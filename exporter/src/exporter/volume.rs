@@ -67,6 +67,8 @@ pub struct Attachment {
     punches: bool,
     /// The logical sector size of the disk.
     pub(super) sector_bytes: u32,
+    /// The id from which its serial number comes.
+    pub(super) first_id: csnap_proto::VolumeId,
     /// Goes with this, if it is one.
     view: Option<Arc<View>>,
     tally: Arc<Tally>,
@@ -115,7 +117,7 @@ impl VolumeExport {
         operator: Arc<Mutex<Operator>>,
         view: Option<Arc<View>>,
         punches: bool,
-        sector_bytes: u32,
+        (sector_bytes, first_id): (u32, csnap_proto::VolumeId),
         tally: Arc<Tally>,
     ) -> Self {
         let target = parking_lot::Mutex::new(behind.geometry().target.clone());
@@ -132,6 +134,7 @@ impl VolumeExport {
             complaints,
             punches,
             sector_bytes,
+            first_id,
             view,
             tally,
             throttle: Default::default(),

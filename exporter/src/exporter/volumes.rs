@@ -354,7 +354,7 @@ impl Volumes {
                 }
             },
             None => {
-                let sector_bytes = self.sector_bytes(identity).await?;
+                let looks = (self.sector_bytes(identity).await?, self.first_id(identity).await?);
                 let reactor =
                     self.reactors.assign(identity.snapshot.is_none()).await.map_err(not_attached)?;
                 let behind = self.open_behind(&reactor, identity, target, mode, loan).await?;
@@ -363,8 +363,7 @@ impl Volumes {
                     Arc::clone(&self.operator),
                     self.tallies.of((identity.volume, identity.snapshot), target),
                 );
-                let export =
-                    VolumeExport::new(behind, Some(reactor), operator, view, punches, sector_bytes, tally);
+                let export = VolumeExport::new(behind, Some(reactor), operator, view, punches, looks, tally);
                 if Identity::from(export.geometry()) != identity {
                     let _ = export.release().await; // Nothing was written through it.
                     return Ok(None);

@@ -1,7 +1,9 @@
 //! What a daemon checks of its file at startup, without the daemon.
 
 use std::fs::File;
+use std::io::IsTerminal;
 use std::io::Read;
+use std::os::fd::AsFd;
 use std::path::Path;
 
 use anyhow::Context;
@@ -61,6 +63,30 @@ pub fn read_secret(file: &Path) -> anyhow::Result<String> {
 pub(crate) fn read_open_secret(open: File, file: &Path) -> anyhow::Result<String> {
     secret::check_private(file, &open.metadata()?).map_err(|why| csnap::Error::new(Code::Denied, why))?;
     read_from(open, file)
+}
+
+/// Reads a token from a file, or from standard input if `file` is `-`. Every local user can read a command's arguments. `maker` is the
+/// command that prints tokens with this `prefix`.
+pub fn read_token(
+    file: &Path,
+    (prefix, maker): (&str, &str),
+    is_whole: impl Fn(&str) -> bool,
+) -> anyhow::Result<String> {
+    if file.to_string_lossy().trim_start().starts_with(prefix) && !file.exists() {
+        fail!(
+            Invalid,
+            "the token must not be an argument, which other users can see; replace it with {maker}, and pass the new one on standard input or in a file"
+        );
+    } else if file != Path::new("-") {
+        return read_secret(file);
+    } else if !std::io::stdin().is_terminal() {
+        let (stdin, open) = (Path::new("/dev/stdin"), std::io::stdin().as_fd().try_clone_to_owned()?.into());
+        return read_open_secret(open, &stdin.canonicalize().unwrap_or(stdin.into()));
+    }
+    csnap_admin::process::notice("paste the token, and press Enter");
+    let mut text = String::new();
+    while !is_whole(&text) && std::io::stdin().read_line(&mut text)? > "\n".len() {}
+    Ok(text)
 }
 
 fn read_from(open: File, file: &Path) -> anyhow::Result<String> {

@@ -30,7 +30,7 @@ const PROGRAM_WITHIN: Duration = Duration::from_secs(10);
 const HIDDEN: &str = "(hidden)";
 
 const OF_THE_HOST: [&str; 5] = ["health", "cluster show", "lockd show", "pool list", "notify list"];
-const OF_A_POOL: [&str; 4] = ["status", "history", "schedule list", "store show"];
+const OF_A_POOL: [&str; 5] = ["status", "mirror list", "history", "schedule list", "store show"];
 
 /// Not `csnap-web`, which logs its token.
 const UNITS: [&str; 6] = ["host", "lockd", "online", "store*", "agent*", "devices*"];

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
 use csnap_proto::message::label::{self, Labels, ObjectId};
+use csnap_proto::message::mirror::{Mirror, Mirrored};
 use csnap_proto::message::owner::Ownership;
 use csnap_proto::message::policy::{
     Actor, Event, Limit, Marks, OWNERS_MAX, Rule, ScheduleOptions, is_pattern,
@@ -107,6 +108,10 @@ pub enum PolicyRecord {
     Fenced(InstanceId, VolumeId, Generation),
     /// Since that fence, an owner on this node has begun to write the volume at the same generation. Under the same feature.
     WrittenAfterFence(InstanceId, VolumeId, Name),
+    /// A mirror, from now on. Only in a pool with [`Feature::Mirrors`](csnap_proto::Feature::Mirrors).
+    Mirror(Name, Option<Box<Mirror>>),
+    /// A volume's part in a mirror, from now on. Under the same feature.
+    Mirrored(VolumeId, Option<Box<Mirrored>>),
 }
 
 /// An attachment that a fence has ended.
@@ -148,7 +153,7 @@ impl PolicyRecord {
             Self::Held(.., owners) => owners.len() <= OWNERS_MAX,
             Self::Labelled(_, labels) => label::check(labels, 1).is_ok(),
             Self::Owned(_, ownership) => ownership.is_bounded(),
-
+            Self::Mirror(_, Some(mirror)) => mirror.is_valid(),
             _ => true,
         }
     }
@@ -177,6 +182,8 @@ pub struct Policies {
     last_writers: BTreeMap<VolumeId, Option<Name>>,
     /// Oldest first.
     fenced: VecDeque<PastFence>,
+    mirrors: BTreeMap<Name, Mirror>,
+    mirrored: BTreeMap<VolumeId, Arc<Mirrored>>,
 }
 
 impl Policies {
@@ -205,6 +212,14 @@ impl Policies {
 
     pub fn labels(&self) -> &BTreeMap<ObjectId, Arc<Labels>> {
         &self.labels
+    }
+
+    pub fn mirrors(&self) -> &BTreeMap<Name, Mirror> {
+        &self.mirrors
+    }
+
+    pub fn mirrored(&self) -> &BTreeMap<VolumeId, Arc<Mirrored>> {
+        &self.mirrored
     }
 
     pub fn ownerships(&self) -> &BTreeMap<ObjectId, Ownership> {
@@ -340,6 +355,16 @@ impl Policies {
             .chain(self.ownerships.iter().map(|(id, ownership)| PolicyRecord::Owned(*id, ownership.clone())))
             .chain(self.last_writers.iter().map(|(id, node)| PolicyRecord::LastWriter(*id, node.clone())))
             .chain(self.fenced.iter().flat_map(PastFence::records))
+            .chain(
+                self.mirrors
+                    .iter()
+                    .map(|(name, it)| PolicyRecord::Mirror(name.clone(), Some(it.clone().into()))),
+            )
+            .chain(
+                self.mirrored
+                    .iter()
+                    .map(|(id, it)| PolicyRecord::Mirrored(*id, Some(Mirrored::clone(it).into()))),
+            )
     }
 
     fn apply(&mut self, record: &PolicyRecord) {
@@ -400,6 +425,14 @@ impl Policies {
                 let fence = self.fenced.iter_mut().find(|fence| fence.is_of(*process, *volume));
                 fence.expect("the record was checked").writers.insert(node.clone());
             }
+            PolicyRecord::Mirror(name, Some(mirror)) => {
+                drop(self.mirrors.insert(name.clone(), *mirror.clone()))
+            }
+            PolicyRecord::Mirror(name, None) => drop(self.mirrors.remove(name)),
+            PolicyRecord::Mirrored(volume, Some(state)) => {
+                drop(self.mirrored.insert(*volume, state.clone().into()))
+            }
+            PolicyRecord::Mirrored(volume, None) => drop(self.mirrored.remove(volume)),
             PolicyRecord::Owned(id, ownership) => {
                 set_unless_default(&mut self.ownerships, *id, ownership.clone())
             }
@@ -469,7 +502,15 @@ impl State {
             | PolicyRecord::LastWriter(volume, _)
             | PolicyRecord::Trashed(volume, _) => has_volume(volume),
             PolicyRecord::Owned((volume, Some(epoch)), _) => self.snapshot(*volume, *epoch).is_some(),
-            PolicyRecord::Clock(_)
+            PolicyRecord::Mirror(name, None) => self.policies.mirrored.values().all(|it| it.mirror != *name),
+            PolicyRecord::Mirrored(volume, Some(state)) => {
+                has_volume(volume)
+                    && self.policies.mirrors.contains_key(&state.mirror)
+                    && state.base.is_none_or(|base| has_snapshot(*volume, base))
+            }
+            PolicyRecord::Mirror(..)
+            | PolicyRecord::Mirrored(..)
+            | PolicyRecord::Clock(_)
             | PolicyRecord::Pattern(..)
             | PolicyRecord::TrashPeriod(_)
             | PolicyRecord::Fenced(..) => true,
@@ -497,6 +538,9 @@ impl State {
                 let policies = Rc::make_mut(&mut self.policies);
                 policies.unstamp(volume, epoch);
                 policies.marks.remove(&(volume, epoch));
+                if let Some(state) = policies.mirrored.get_mut(&volume).filter(|it| it.base == Some(epoch)) {
+                    Arc::make_mut(state).base = None;
+                }
                 policies.holds.remove(&(volume, Some(epoch)));
                 policies.labels.remove(&(volume, Some(epoch)));
                 if matches!(record, Record::SnapshotDelete { .. }) {
@@ -512,6 +556,7 @@ impl State {
                 policies.ownerships.remove(&(volume, None));
                 policies.last_writers.remove(&volume);
                 policies.trash.remove(&volume);
+                policies.mirrored.remove(&volume);
             }
             _ => {}
         }

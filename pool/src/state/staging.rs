@@ -52,9 +52,14 @@ impl Volume {
 
     /// Whether the live volume has the size of a snapshot, and no write lies between the two.
     pub fn has_content_of(&self, snapshot: Epoch) -> bool {
-        let is_seen = |epoch| self.lineage.sees(snapshot, epoch) || self.lineage.sees(self.epoch, epoch);
-        self.snapshots.get(snapshot).is_some_and(|it| it.size_bytes == self.size_bytes)
-            && !self.map.births().epochs_from(self.lineage.fork(snapshot, self.epoch).next()).any(is_seen)
+        self.is_like(snapshot, (self.epoch, self.size_bytes))
+    }
+
+    /// The same for any epoch, with the size that the volume had at its end.
+    pub fn is_like(&self, snapshot: Epoch, (other, size_bytes): (Epoch, u64)) -> bool {
+        let is_seen = |epoch| self.lineage.sees(snapshot, epoch) || self.lineage.sees(other, epoch);
+        self.snapshots.get(snapshot).is_some_and(|it| it.size_bytes == size_bytes)
+            && !self.map.births().epochs_from(self.lineage.fork(snapshot, other).next()).any(is_seen)
     }
 }
 

@@ -41,6 +41,18 @@ pub const DRAFT_OF: &str = "csnap/draft-of";
 /// The key of a snapshot that came from a stream.
 pub const RECEIVED: &str = "csnap/received";
 
+/// On a snapshot, [whose it is](super::mirror::Kind) in a mirror.
+pub const MIRROR: &str = "csnap/mirror";
+
+/// The id that a volume had in its first pool, if it has been moved or mirrored. Its serial number comes from that.
+pub const FIRST_ID: &str = "csnap/first-id";
+
+/// The id from which the serial number of a volume with these labels comes.
+#[must_use]
+pub fn first_id(labels: &Labels, own: VolumeId) -> VolumeId {
+    labels.get(FIRST_ID).and_then(|text| VolumeId::from_file_name(text)).unwrap_or(own)
+}
+
 /// The logical sector size of a volume in bytes, unless it is 512. The snapshots that outlive their volume have the key themselves.
 pub const SECTOR: &str = "csnap/sector-bytes";
 

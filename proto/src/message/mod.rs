@@ -4,6 +4,7 @@ pub mod label;
 pub mod local;
 pub mod lock;
 pub mod merge;
+pub mod mirror;
 pub mod operate;
 pub mod owner;
 pub mod policy;

@@ -9,6 +9,7 @@ pub use self::reply::*;
 use crate::features::Features;
 use crate::ids::{Epoch, InstanceId, Name, RequestToken, SessionId, Target, Term, VolumeId};
 use crate::limits::{LOOKED_AT_MAX, PATH_BYTES_MAX, SNAPSHOTS_PER_CREATE_MAX, SNAPSHOTS_PER_DELETE_MAX};
+use crate::message::mirror::MirrorRequest;
 use crate::message::owner::OwnerRequest;
 use crate::message::policy::PolicyRequest;
 use crate::message::staging::StagingRequest;
@@ -352,6 +353,8 @@ pub enum OperatorRequest {
     },
     /// About the data that a receive or a move brings in.
     Staging(StagingRequest),
+    /// About a second site. → [`OperatorReply::Mirror`], or [`OperatorReply::Done`].
+    Mirror(MirrorRequest),
 }
 
 /// What a server does to the test file of an [`OperatorRequest::Probe`], in blocks of 4 KiB.
@@ -391,6 +394,7 @@ impl OperatorRequest {
             }
             Self::Policy(request) => request.check(),
             Self::Owner(request) => request.check(),
+            Self::Mirror(request) => request.check(),
             Self::Redo { raised, .. } => check_ranges(raised),
             Self::Reaped { looked_at, .. } if looked_at.len() > LOOKED_AT_MAX => Err("number of volumes"),
             Self::SnapshotsCreate { targets, .. } | Self::SnapshotsWeigh { targets }
@@ -411,6 +415,8 @@ impl OperatorRequest {
     #[must_use]
     pub fn is_mutating(&self) -> bool {
         if let Self::Policy(request) = self {
+            return request.is_mutating();
+        } else if let Self::Mirror(request) = self {
             return request.is_mutating();
         }
         !matches!(

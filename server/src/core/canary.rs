@@ -138,6 +138,14 @@ pub enum Canary {
     FreeWithoutUndo,
     /// End the session of a fenced writer without adopting its notes.
     IgnoreNotes,
+    /// A promoted copy keeps what had arrived of an unfinished run.
+    PromoteHalfRun,
+    /// A demoted volume or a copy admits a guest.
+    WriteWhileDemoted,
+    /// A volume becomes a copy although no snapshot has its last writes.
+    FollowOverWrites,
+    /// A transfer continues in the data that another has left.
+    StageOverLeftovers,
 }
 
 /// The one rule that is broken: none, outside tests.

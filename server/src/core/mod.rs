@@ -252,12 +252,17 @@ impl ServerCore {
     fn rehearse(&self, input: &Input) {
         let Lower { turn, access, data, space } = &self.lower;
         match input {
-            Input::Frame { conn, frame: Frame { message: ToServer::Operate { request, .. }, .. } } => {
-                let is_operator = access.peer(*conn).is_some_and(|peer| peer.attached == Attached::Operator);
-                if is_operator {
+            Input::Frame {
+                conn,
+                frame: Frame { message: ToServer::Operate { request, sequence, .. }, .. },
+            } => {
+                if let Some(peer) = access.peer(*conn).filter(|peer| peer.attached == Attached::Operator) {
                     self.operations.rehearse_request(&self.lower, request);
                     if let OperatorRequest::Policy(request) = request {
                         drop(self.policy.list_policies(&self.lower, request));
+                    } else if let OperatorRequest::Mirror(request) = request {
+                        let key = RequestKey { session: peer.session, sequence: *sequence };
+                        self.policy.rehearse_mirror(&self.lower, &self.operations, key, request);
                     }
                 }
             }
@@ -456,6 +461,9 @@ impl ServerCore {
             }
             OperatorRequest::Policy(request) => {
                 self.policy.on_policy(&mut self.lower, &mut self.operations, key, request)
+            }
+            OperatorRequest::Mirror(request) => {
+                self.policy.on_mirror(&mut self.lower, &mut self.operations, key, &request)
             }
             OperatorRequest::VolumeRename { from, to } => {
                 self.policy.rename_volume(&mut self.lower, &self.operations, &from, to)

@@ -16,6 +16,7 @@ mod limited;
 mod lists;
 mod locks;
 mod many;
+mod mirrors;
 mod multi;
 mod owners;
 mod punches;

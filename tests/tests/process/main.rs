@@ -59,6 +59,7 @@ mod lockspace;
 mod merging;
 mod messages;
 mod migration;
+mod mirrors;
 mod monitoring;
 mod multi;
 mod mutex;

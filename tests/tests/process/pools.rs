@@ -51,10 +51,29 @@ fn a_volume_moves_to_another_pool_with_all_that_it_has() {
     csnap("--pool-name ssd volume create v --size 1M").unwrap();
     assert!(csnap("volume move v --to ssd").unwrap_err().contains("has a volume v too"));
     csnap("--pool-name ssd volume delete v --now").unwrap();
+    csnap("repo init far repository --no-encryption").unwrap();
+    csnap("backup v@a --repo far").unwrap();
+    let serial = |pool: &str| {
+        let arguments = hosts.must("n1", &format!("--pool-name {pool} qemu v"));
+        String::from_iter(
+            arguments
+                .split_once("serial=")
+                .expect(&arguments)
+                .1
+                .chars()
+                .take_while(char::is_ascii_alphanumeric),
+        )
+    };
+    let first_serial = serial("default");
 
     for _ in 0..2 {
         csnap("volume move v --to ssd").unwrap();
     }
+    assert_eq!(serial("ssd"), first_serial);
+    assert!(csnap("--pool-name ssd repo show far").unwrap().contains("v@a"));
+    csnap("--pool-name ssd restore --repo far v@a --as old").unwrap();
+    qemu_io(&hosts, "n1", "ssd", "old", "read -P 1 0 64k");
+    csnap("--pool-name ssd volume delete old --recursive --now").unwrap();
     for (byte, target) in [(1, "v@a"), (2, "v@b"), (3, "v")] {
         qemu_io(&hosts, "n1", "ssd", target, &format!("read -P {byte} 0 64k"));
     }

@@ -87,7 +87,7 @@ impl<'a> ExportedDisk<'a> {
 impl Disk for ExportedDisk<'_> {
     fn properties(&self) -> Properties {
         let geometry = self.export.geometry();
-        let serial = serial_number((geometry.volume, geometry.snapshot));
+        let serial = serial_number((self.export.first_id, geometry.snapshot));
         Properties {
             serial: serial.as_bytes().try_into().expect("it has 20 digits"),
             read_only: geometry.snapshot.is_some(),

@@ -267,6 +267,8 @@ pub enum OperatorReply {
     Written,
     /// The volume continues from its parked data.
     Resumed,
+    /// Answer to an [`OperatorRequest::Mirror`].
+    Mirror(crate::message::mirror::MirrorReply),
 }
 
 impl OperatorReply {

@@ -165,6 +165,7 @@ impl Access {
         check_import(turn, volume, identify)?;
         check_restored(turn, volume, identify)?;
         turn.check_draft(volume, identify.instance)?;
+        turn.check_may_change(volume, identify.instance)?;
         self.check_not_suspended(turn, of, identify)?;
         let attached = match (&identify.attach, turn.state().writer_of(volume)) {
             (Attach::Multi(_), _) => self.admit_multi_writer(turn, volume, name, &identify.node),

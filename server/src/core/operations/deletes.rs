@@ -133,7 +133,14 @@ impl Operations {
         let (volume, epoch) = lower.turn.any_snapshot_id(target)?;
         lower.turn.check_not_trashed(volume)?;
         lower.turn.check_not_held(volume, Some(epoch))?;
+        if lower.turn.is_base_of_copy(volume, epoch) {
+            let reason = format!(
+                "{target} is the state that a promotion of this copy continues from; the mirror deletes it later"
+            );
+            return Err(Refusal::new(RefusalKind::Busy, reason));
+        }
         if !force {
+            lower.turn.check_not_kept_for_mirror(target, volume, epoch)?;
             lower
                 .access
                 .check_unread(&lower.turn, volume, epoch)
@@ -166,7 +173,7 @@ impl Operations {
     }
 
     /// Deletes snapshots in order, in one batch, until the request's budget is spent.
-    pub(super) fn delete_snapshots(
+    pub(crate) fn delete_snapshots(
         &mut self,
         lower: &mut Lower,
         key: RequestKey,

@@ -2,6 +2,7 @@
 //! appears once.
 
 use csnap_proto::message::label::RESERVED;
+use csnap_proto::message::mirror::{Change, MirrorRequest};
 use csnap_proto::message::operate::{Fenced, OperatorRequest, Source};
 use csnap_proto::message::policy::{Actor, PolicyRequest, Scope};
 
@@ -81,6 +82,20 @@ fn describe(turn: &Turn, request: &OperatorRequest) -> Option<(&'static str, Vec
             ("node fence", node.to_string())
         }
         R::Fence { whom: Fenced::Session(session) } => ("session fence", session.to_string()),
+        R::Mirror(MirrorRequest::Set { name, replaces: None, .. }) => ("mirror add", name.to_string()),
+        R::Mirror(MirrorRequest::Set { name, mirror: None, .. }) => ("mirror remove", name.to_string()),
+        R::Mirror(MirrorRequest::Change { mirror, changes }) => {
+            let (action, first) = changes.iter().find_map(|&(volume, change)| match change {
+                Change::Demote => Some(("mirror demote", volume)),
+                Change::Promote { .. } => Some(("mirror promote", volume)),
+                Change::Follow(_) => Some(("mirror reverse", volume)),
+                Change::Exclude => Some(("mirror remove", volume)),
+                Change::Confirm { .. } | Change::Saw(_) => None,
+            })?;
+            let others =
+                if changes.len() > 1 { format!(" and {} more", changes.len() - 1) } else { String::new() };
+            (action, format!("{mirror} {}{others}", name_of(first)?))
+        }
         R::PoolUpgrade(_) => ("pool upgrade", String::new()),
         R::Policy(P::ScheduleRemove { volume }) => ("schedule remove", volume.to_string()),
         R::Policy(P::Hold { target, is_held: true }) => ("snapshot hold", target.to_string()),

@@ -4,12 +4,14 @@
 //! as the change, so any server finds both or neither when the request is sent again. A repeat of a request in progress only
 //! redirects its answer.
 
+use csnap_proto::message::label::MIRROR;
+use csnap_proto::message::mirror::{Change, MirrorRequest, Role};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal, RefusalKind};
 use csnap_proto::message::owner::{Consent, Obstacle, OwnerRequest};
 use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::message::staging::StagingRequest;
 use csnap_proto::message::volume::FromServer;
-use csnap_proto::{Name, RequestId, Sequence, VolumeId};
+use csnap_proto::{InstanceId, Name, RequestId, Sequence, VolumeId};
 
 use super::Operations;
 use crate::core::access::{Access, Peer, is_snapshot};
@@ -83,8 +85,10 @@ impl Operations {
             request => (request, None),
         };
         let mutating = request.is_mutating();
-        let wanted: Vec<VolumeId> =
-            volumes_wanted(&request).into_iter().filter_map(|name| lower.turn.volume_id(name).ok()).collect();
+        let named = volumes_wanted(&request).into_iter().filter_map(|name| lower.turn.volume_id(name).ok());
+        let mut wanted = Vec::from_iter(named.chain(wanted_by_mirror(&lower.turn, &request)));
+        // The run of a mirror is background work, which fences nobody and stays out of the history.
+        let is_run = labels.as_ref().is_some_and(|labels| labels.contains_key(MIRROR));
         let route = Route {
             conn,
             id,
@@ -99,6 +103,7 @@ impl Operations {
         let interrupts = !matches!(request, OperatorRequest::Staging(_));
         if stored.is_none()
             && let Err(refusal) = route.contended.iter().try_for_each(|it| {
+                check_role(&lower.turn, &request, *it, peer.instance)?;
                 lower.access.check_not_receiving(&mut lower.turn, *it, peer.instance, interrupts)
             })
         {
@@ -118,6 +123,7 @@ impl Operations {
         if self.in_progress.insert(key, route.clone()).is_some() && !again {
             return None;
         }
+        wanted.retain(|_| !is_run);
         let withheld = lower.access.withhold(&lower.turn, &request, &wanted, &peer.node, route.consent);
         if let Some(answer) = withheld.or_else(|| self.prepare_to_store(lower, &peer, &route).err().map(Err))
         {
@@ -126,7 +132,8 @@ impl Operations {
             return None;
         }
         if mutating {
-            self.intents.extend(self.intent(lower, conn, &request).map(|intent| (key, intent)));
+            self.intents
+                .extend(self.intent(lower, conn, &request).filter(|_| !is_run).map(|intent| (key, intent)));
             self.labels.extend(labels.map(|labels| (key, labels)));
         }
         for volume in wanted {
@@ -190,12 +197,44 @@ impl Operations {
     }
 }
 
+/// A transfer has the storage refuse a lost runner, but powers no host off.
+fn wanted_by_mirror(turn: &Turn, request: &OperatorRequest) -> Vec<VolumeId> {
+    let is_copy = |volume: &VolumeId| turn.role(*volume).is_some_and(Role::is_copy);
+    match request {
+        OperatorRequest::Mirror(MirrorRequest::Change { changes, .. }) => {
+            let ends_copy =
+                changes.iter().filter(|(_, it)| matches!(it, Change::Promote { .. } | Change::Exclude));
+            ends_copy.map(|(volume, _)| *volume).filter(is_copy).collect()
+        }
+        _ if !turn.capabilities().fence => Vec::new(),
+        OperatorRequest::Mirror(MirrorRequest::Stage { volume, .. }) => {
+            Vec::from_iter(Some(*volume).filter(is_copy))
+        }
+        OperatorRequest::Mirror(MirrorRequest::Publish(all)) => {
+            all.iter().map(|it| it.volume).filter(is_copy).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// A mirror's volumes can be deleted and renamed in any role, and a demoted one can get snapshots.
+fn check_role(turn: &Turn, request: &OperatorRequest, volume: VolumeId, asker: InstanceId) -> Outcome<()> {
+    use OperatorRequest as R;
+    match request {
+        R::Mirror(_) | R::VolumeRename { .. } | R::VolumeDelete { .. } => Ok(()),
+        R::Policy(PolicyRequest::Trash { .. } | PolicyRequest::DeleteKeepingSnapshots(_)) => Ok(()),
+        _ if is_snapshot(request) && turn.role(volume).is_some_and(Role::is_source) => Ok(()),
+        _ => turn.check_may_change(volume, asker),
+    }
+}
+
 fn contended(turn: &Turn, request: &OperatorRequest, wanted: &[VolumeId]) -> Vec<VolumeId> {
     use OperatorRequest as R;
     match request {
         R::Owner(OwnerRequest::Own { disk: (volume, None), .. }) | R::VolumeGrow { volume, .. } => {
             vec![*volume]
         }
+        R::VolumeFlatten { volume, .. } if turn.why_not_primary(*volume).is_some() => vec![*volume],
         R::VolumeRename { from: name, .. } | R::VolumeResize { name, .. } | R::VolumeReadopt { name, .. } => {
             Vec::from_iter(turn.volume_id(name))
         }

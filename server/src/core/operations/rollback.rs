@@ -90,7 +90,7 @@ impl Operations {
     }
 }
 
-pub(super) fn check_rollbacks_left(of: &Volume, needed: usize) -> Outcome<()> {
+pub(crate) fn check_rollbacks_left(of: &Volume, needed: usize) -> Outcome<()> {
     if of.rollbacks_left() >= needed {
         return Ok(());
     }

@@ -83,6 +83,7 @@ impl Operations {
         let lent = turn.state().lender_of(id).map(|lender| why_suspended(volume, lender));
         let blocked = blocked.into_iter().chain(lent).reduce(|why, lent| format!("{why}; {lent}"));
         let blocked = blocked.or_else(|| turn.writer_of_draft(id).map(|_| unfinished().reason));
+        let blocked = blocked.or_else(|| turn.why_not_primary(id));
         let blocked = blocked.or_else(|| data.why_withheld(turn, access, id));
         let blocked = blocked.or_else(|| turn.check_not_deleted(id).err().map(|refusal| refusal.reason));
         VolumeInfo {

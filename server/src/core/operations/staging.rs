@@ -157,7 +157,7 @@ impl Operations {
         check_rollbacks_left(of, 1)
     }
 
-    fn check_no_snapshot_begins(&self, of: &Volume) -> Outcome<()> {
+    pub(crate) fn check_no_snapshot_begins(&self, of: &Volume) -> Outcome<()> {
         if !self.creates.is_pending(of.id) {
             return Ok(());
         }
@@ -219,7 +219,12 @@ fn records_for(turn: &Turn, request: &StagingRequest) -> Vec<Record> {
 }
 
 /// Frees the volume, and lets it continue from the snapshot `to`. With a token, its live content is parked.
-fn records_to_branch(turn: &Turn, of: &Volume, to: Epoch, token: Option<RequestToken>) -> Vec<Record> {
+pub(crate) fn records_to_branch(
+    turn: &Turn,
+    of: &Volume,
+    to: Epoch,
+    token: Option<RequestToken>,
+) -> Vec<Record> {
     let (volume, epoch) = (of.id, of.epoch);
     let mut records = Vec::from_iter(of.restoring.map(|_| Record::VolumeRestore { volume, restoring: None }));
     records.extend(token.and(dropping_parked(of)));

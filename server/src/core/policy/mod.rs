@@ -1,4 +1,4 @@
-//! What operators have set to happen or not to happen: schedules, retention, freezes, holds, labels, limits and the trash.
+//! What operators have set to happen or not to happen: schedules, retention, freezes, holds, labels, limits, mirrors and the trash.
 //!
 //! This part takes and deletes snapshots through [`Operations`], as an operator's request does.
 //!
@@ -13,6 +13,7 @@ mod backups;
 mod freeze;
 mod holds;
 mod labels;
+mod mirrors;
 mod patterns;
 mod requests;
 mod retention;
@@ -21,7 +22,7 @@ mod schedules;
 mod trash;
 
 use csnap_proto::message::operate::OperatorReply;
-use csnap_proto::{Name, Target};
+use csnap_proto::{Name, Target, Time};
 
 use self::freeze::Freezes;
 pub use self::patterns::TRANSIT_PREFIX;
@@ -36,6 +37,8 @@ use crate::state::Record;
 pub(super) struct Policy {
     scheduler: Scheduler,
     freezes: Freezes,
+    /// Until when no mirror begins a transfer, because an operator waits for a copy.
+    runners_yield_until: Time,
 }
 
 impl Policy {
@@ -43,6 +46,7 @@ impl Policy {
         Self {
             scheduler: Scheduler::new(turn.state().policies().clock(), turn.now(), turn.wall()),
             freezes: Freezes::default(),
+            runners_yield_until: Time::default(),
         }
     }
 

@@ -44,7 +44,9 @@ impl Policy {
     /// At each tick: records the clock now and then, while anything ages by it.
     pub(crate) fn keep_clock(&self, turn: &mut Turn) {
         let (policies, now) = (turn.state().policies(), self.clock(turn));
-        let is_used = !policies.schedules().is_empty() || !policies.trash().is_empty();
+        let is_used = !policies.schedules().is_empty()
+            || !policies.trash().is_empty()
+            || !policies.mirrors().is_empty();
         let is_due = policies
             .clock()
             .is_none_or(|last| now.served_ms >= last.served_ms.saturating_add(CLOCK_EVERY_MS));
@@ -319,9 +321,14 @@ impl Policy {
     }
 }
 
-/// A schedule's volumes, without those in the trash.
+/// A schedule's volumes, without those in the trash, and those that a mirror keeps from guests.
 fn active_volumes(turn: &Turn, schedule: &Schedule) -> Vec<VolumeId> {
-    schedule.volumes.iter().copied().filter(|volume| !turn.is_trashed(*volume)).collect()
+    schedule
+        .volumes
+        .iter()
+        .copied()
+        .filter(|volume| !turn.is_trashed(*volume) && turn.why_not_primary(*volume).is_none())
+        .collect()
 }
 
 fn is_in_transit(turn: &Turn, volume: VolumeId) -> bool {

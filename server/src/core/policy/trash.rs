@@ -5,6 +5,7 @@
 
 use std::ops::Bound;
 
+use csnap_proto::message::mirror::Role;
 use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
 use csnap_proto::message::policy::{Actor, TrashInfo};
 use csnap_proto::{Name, VolumeId, WallMillis};
@@ -67,8 +68,11 @@ impl Policy {
     ) -> Outcome<Option<TrashInfo>> {
         let (is_kept, id) =
             (self.goes_to_trash(lower, operations, name, recursive, bypass)?, lower.turn.volume_id(name)?);
-        // A half-written volume must not become free while its snapshots are deleted one by one, so the server purges it.
-        if !is_kept && lower.turn.state().volume(id).is_some_and(|of| of.restoring.is_none()) {
+        // A half-written volume must not become free while its snapshots are deleted one by one, and a mirror must take no more of them.
+        // So the server purges those.
+        let is_mirrored = lower.turn.role(id).is_some_and(|role| role != Role::Excluded);
+        if !is_kept && !is_mirrored && lower.turn.state().volume(id).is_some_and(|of| of.restoring.is_none())
+        {
             return Ok(None);
         }
         assert!(lower.turn.state().writer_of(id).is_none(), "a volume in the trash has no writer");

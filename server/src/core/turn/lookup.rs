@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use csnap_proto::message::label::DRAFT;
+use csnap_proto::message::mirror::Role;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::volume::Head;
 use csnap_proto::{ChunkRange, Epoch, InstanceId, Name, Target, VolumeId};
@@ -92,13 +93,27 @@ impl Turn {
         found.expect("a hold ends with its volume or snapshot")
     }
 
-    /// Whether no hold, trash entry, clone or rollback keeps the server from deleting a snapshot on its own.
+    /// Whether no hold, trash entry, clone, copy or rollback keeps the server from deleting a snapshot on its own.
     pub(crate) fn may_delete_unasked(&self, volume: VolumeId, epoch: Epoch) -> bool {
         let restoring = self.state.volume(volume).and_then(|volume| volume.restoring);
         !self.is_held(volume, epoch)
             && !self.is_trashed(volume)
+            && !self.is_base_of_copy(volume, epoch)
             && !self.state.is_needed(volume, epoch)
             && restoring.is_none_or(|restoring| restoring.to != epoch && restoring.kept != epoch)
+    }
+
+    /// `None` for a volume that is in no mirror.
+    pub(crate) fn role(&self, volume: VolumeId) -> Option<Role> {
+        Some(self.state.policies().mirrored().get(&volume)?.role)
+    }
+
+    pub(crate) fn is_base_of_copy(&self, volume: VolumeId, epoch: Epoch) -> bool {
+        self.state
+            .policies()
+            .mirrored()
+            .get(&volume)
+            .is_some_and(|it| it.role.is_copy() && it.base == Some(epoch))
     }
 
     /// The instance that may write a draft. It is empty once the draft is complete, and `None` if the volume is no draft.

@@ -1,11 +1,12 @@
 //! The reasons for which the state alone forbids the use of a volume or snapshot, with their messages.
 
+use csnap_proto::message::mirror::{Kind, Mirrored, Role};
 use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::staging::PARKED;
 use csnap_proto::{Epoch, InstanceId, Name, Target, VolumeId};
 
 use super::Turn;
-use crate::core::Outcome;
+use crate::core::{Canary, Outcome};
 use crate::state::{Restoring, Trashed, Volume};
 
 /// How many clones a refusal names.
@@ -102,6 +103,55 @@ impl Turn {
         } else {
             Err(unfinished())
         }
+    }
+
+    /// The other site has the base, and may have a newer run.
+    pub(crate) fn check_not_kept_for_mirror(
+        &self,
+        target: &Target,
+        volume: VolumeId,
+        epoch: Epoch,
+    ) -> Outcome<()> {
+        let policies = self.state.policies();
+        let is_of_run =
+            Kind::of(policies.labels().get(&(volume, Some(epoch))).map(|labels| &**labels)).is_of_run();
+        let part = policies
+            .mirrored()
+            .get(&volume)
+            .filter(|it| is_of_run && it.role.is_source() && Some(epoch) >= it.base);
+        part.map_or(Ok(()), |part| {
+            let reason = format!("the mirror {} continues from {target}, and deletes it later; after --force, it may copy the whole volume again", part.mirror);
+            Err(Refusal::new(RefusalKind::Busy, reason))
+        })
+    }
+
+    /// Why a mirror keeps guests off a volume.
+    pub(crate) fn why_not_primary(&self, volume: VolumeId) -> Option<String> {
+        let (Mirrored { mirror, role, .. }, name) =
+            (&**self.state.policies().mirrored().get(&volume)?, &self.state.volume(volume)?.name);
+        match role {
+            Role::Primary | Role::Excluded => None,
+            Role::Demoted { .. } => {
+                Some(format!("{name} is demoted in the mirror {mirror}; see csnap mirror list"))
+            }
+            Role::Copy { .. } => Some(format!(
+                "{name} is a copy in the mirror {mirror}; clone it, or run csnap mirror promote {mirror}"
+            )),
+        }
+    }
+
+    /// Only the process that stages a snapshot may change a copy, and nobody a demoted volume.
+    pub(crate) fn check_may_change(&self, volume: VolumeId, asker: InstanceId) -> Outcome<()> {
+        let is_runner = self
+            .state
+            .policies()
+            .mirrored()
+            .get(&volume)
+            .and_then(|it| it.staged)
+            .is_some_and(|it| it.writer == asker);
+        let why =
+            self.why_not_primary(volume).filter(|_| !is_runner && !self.breaks(Canary::WriteWhileDemoted));
+        why.map_or(Ok(()), |why| Err(Refusal::new(RefusalKind::Busy, why)))
     }
 
     /// The refusal for a volume with a running or interrupted rollback or receive.
