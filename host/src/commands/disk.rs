@@ -3,8 +3,7 @@
 //! The other replicas fill the new directory while guests run. The only replica is copied instead. One change of `store.toml` is the move,
 //! so after an interruption the store starts with the old directory or with the new one.
 //!
-//! The members' record tells a reinstalled host where its replica is. It changes right before `store.toml`, after everything that can
-//! be refused, so it names the directory that has the newest writes.
+//! The host daemon then corrects the members' record, which tells a reinstalled host where its replica is.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,16 +14,13 @@ use csnap_admin::process::{notice, on_thread};
 use csnap_admin::{fail, scrub};
 use csnap_proto::Name;
 use csnap_storage::posix::{PosixFile, PosixOptions, PosixStorage};
-use csnap_storage::{Access, Storage};
+use csnap_storage::{Access, Storage, StorageError};
 use csnap_store::state::PRIVATE;
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
-use rustix::fs::StatVfsMountFlags;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::init;
 use super::local::{LOOK_EVERY, Local};
-use crate::core::changes::Change;
 use crate::core::record::{Duty, Record};
 use crate::core::service::Service;
 use crate::core::sizing::FREE_PERCENT_KEPT_MIN;
@@ -33,7 +29,6 @@ use crate::groups;
 use crate::machine::replica_dir::{self, LOST_AND_FOUND};
 use crate::machine::services::Manager;
 use crate::machine::{files, units};
-use crate::wire::Request;
 
 /// For the other replicas to take over, and for the new one to appear.
 const WITHIN: Duration = Duration::from_secs(30);
@@ -90,24 +85,42 @@ pub async fn move_to(dir: &Path, to: &Path, consent: Consent) -> anyhow::Result<
             ));
         }
         if is_only { Box::pin(job.copy()).await? } else { Box::pin(job.refill()).await? }
-    } else {
-        job.announce().await?;
     }
+    let _ = std::fs::remove_dir_all(job.drafts());
     job.manager.start_unless_running(&service.daemon()).await?;
     Box::pin(job.wait_until_complete()).await?;
     job.retire_old().await;
+    job.wait_until_recorded().await;
     Ok(Moved { node: job.local.node, from: job.from, to: job.to })
 }
 
 impl Move {
-    fn is_announced(&self) -> bool {
-        self.manager.dir_in(&self.record, &self.local.node, self.service).is_ok_and(|dir| dir == self.to)
+    /// It exists until the store uses the copy.
+    fn drafts(&self) -> PathBuf {
+        self.to.join(LOST_AND_FOUND).join("incoming")
     }
 
     /// Whether an interrupted command has left its copy in the new directory.
     fn has_own_copy(&self) -> bool {
-        let has_moved = self.record.members[&self.local.node].replica_dirs.contains_key(&self.service.pool());
-        has_moved && self.is_announced() && replica_dir::has_replica(&self.to)
+        self.drafts().exists() && replica_dir::has_replica(&self.to) && replica_dir::has_replica(&self.from)
+    }
+
+    async fn wait_until_recorded(&self) {
+        let recorded = || {
+            self.local
+                .record()
+                .and_then(|record| self.manager.dir_in(&record, &self.local.node, self.service))
+        };
+        let wait = async {
+            while recorded().is_ok_and(|dir| dir != self.to) {
+                sleep(LOOK_EVERY).await;
+            }
+        };
+        if timeout(2 * TELL_EVERY, wait).await.is_err() {
+            notice(
+                "warning: the cluster has not recorded the new directory yet; see csnap health before you reinstall this host",
+            );
+        }
     }
 
     /// Keeps any store from starting in the old directory. Its disk may be dead, or hang.
@@ -161,19 +174,6 @@ impl Move {
         })))
     }
 
-    async fn announce(&self) -> anyhow::Result<()> {
-        if self.is_announced() {
-            return Ok(());
-        }
-        let dir = Path::new("/").join(self.to.strip_prefix(self.local.layout.root()).unwrap_or(&self.to));
-        let change = Change::MoveReplica(
-            self.local.node.clone(),
-            self.service.pool(),
-            init::location_text(&dir)?.to_owned(),
-        );
-        self.local.ask_authority(&Request::Change(change)).await
-    }
-
     async fn refill(&self) -> anyhow::Result<()> {
         let Self { local: Local { node, tls, .. }, record, service, .. } = self;
         let group = groups::wait_for_leader(tls, record, *service, WITHIN).await;
@@ -203,15 +203,13 @@ impl Move {
                 Busy,
                 "no other replica took over, so nothing was moved; see csnap health, and repeat the command"
             );
-        } else if let Err(error) = self.announce().await {
-            return self.manager.restart(&service.daemon()).await.and(Err(error));
         }
         self.manager.change_dir(*service, &self.to).await
     }
 
     /// The store is kept out by its own lock, so it runs again as soon as this command dies.
     async fn copy(&self) -> anyhow::Result<()> {
-        let (daemon, drafts) = (self.service.daemon(), self.to.join(LOST_AND_FOUND).join("incoming"));
+        let (daemon, drafts) = (self.service.daemon(), self.drafts());
         replica_dir::create_for(&self.to, self.manager.account()?)?;
         // The `cp` of an interrupted command may still be writing, until its directory is gone.
         let _ = std::fs::remove_dir_all(&drafts);
@@ -227,22 +225,20 @@ impl Move {
         // The copy of the ballast reserves nothing. The store makes another.
         let _ = std::fs::remove_file(draft.join("ballast"));
         units::must_run(Command::new("sync").arg("-f").arg(&self.to)).await?;
-        self.announce().await?;
         // A store that waits for the lock has read the old directory's name.
         self.manager.stop(&daemon).await?;
         std::fs::rename(&draft, self.to.join(PRIVATE))?;
         std::fs::File::open(&self.to)?.sync_all()?;
-        let _ = std::fs::remove_dir_all(&drafts);
         self.manager.change_dir(self.service, &self.to).await
     }
 
     /// A failing disk may have become read-only. No store can run on that.
     async fn lock(&self) -> anyhow::Result<Option<(PosixStorage, PosixFile)>> {
-        if rustix::fs::statvfs(&self.from)?.f_flag.contains(StatVfsMountFlags::RDONLY) {
-            return Ok(None);
-        }
         let storage = PosixStorage::open(&self.from, PosixOptions::default())?;
-        let file = storage.open(&format!("{PRIVATE}/lock"), Access::ReadWrite).await?;
+        let file = match storage.open(&format!("{PRIVATE}/lock"), Access::ReadWrite).await {
+            Err(StorageError::Io { errno: nix::libc::EROFS, .. }) => return Ok(None),
+            opened => opened?,
+        };
         // The kernel keeps the lock of a process that has ended until its last I/O has.
         let until = Instant::now() + WITHIN;
         while !storage.try_lock(&file).await? {

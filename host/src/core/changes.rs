@@ -52,7 +52,7 @@ pub(crate) enum Change {
         name: PoolName,
         is_forced: bool,
     },
-    /// The host is about to move its replica of the pool to this directory.
+    /// The host has moved its replica of the pool to this directory.
     MoveReplica(Name, PoolName, String),
 }
 

@@ -11,6 +11,7 @@ use csnap_admin::installed::Installed;
 
 use super::state::{Daemon, TICK};
 use super::{certificates, duties, leave, pools, recover};
+use crate::core::changes::Change;
 use crate::core::host::Host;
 use crate::core::record::{Phase, Record};
 use crate::core::service::{Service, daemon_of, split_daemon};
@@ -18,6 +19,7 @@ use crate::machine::applied::Applied;
 use crate::machine::files::{self, Addresses, PUBLIC};
 use crate::machine::units::OF_A_POOL;
 use crate::machine::{address, config, replica_dir};
+use crate::wire::Request;
 
 pub(super) async fn run(host: &Daemon) -> Infallible {
     loop {
@@ -28,8 +30,27 @@ pub(super) async fn run(host: &Daemon) -> Infallible {
                 Box::pin(apply(host, &record)).await.map(|()| host.applied.set(version)),
             );
         }
+        host.note("record where its replica has moved", Box::pin(record_moves(host)).await);
         host.pause(version, TICK).await;
     }
+}
+
+/// `store.toml` says where a replica is, and the record follows it. A reinstalled host has only the record.
+async fn record_moves(host: &Daemon) -> anyhow::Result<()> {
+    let Ok(record) = host.record() else { return Ok(()) };
+    let is_active = |service| record.members.get(&host.node).is_some_and(|own| own.runs(service));
+    for service in
+        files::services(&host.layout).into_iter().filter(|it| *it != Service::Lockd && is_active(*it))
+    {
+        let keys = files::keys(&host.layout, &service.daemon());
+        let Some(dir) = keys.get("dir").and_then(toml::Value::as_str).map(Path::new) else { continue };
+        if host.manager.dir_in(&record, &host.node, service).is_ok_and(|recorded| recorded != dir) {
+            let dir = Path::new("/").join(dir.strip_prefix(host.layout.root()).unwrap_or(dir));
+            let change = Change::MoveReplica(host.node.clone(), service.pool(), dir.display().to_string());
+            host.ask::<()>(&record.host(&record.authority)?, &Request::Change(change)).await?;
+        }
+    }
+    Ok(())
 }
 
 async fn apply(host: &Daemon, record: &Record) -> anyhow::Result<()> {
