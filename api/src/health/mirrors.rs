@@ -52,7 +52,12 @@ fn of_mirror(Mirror { name, volumes, trouble, peer_trouble, is_paired, .. }: &Mi
                 list("check the other site and the link's speed"),
             ))
         }
-        (None, None, None) => None,
+        (None, None, None) => names(MirrorState::SourceDeleted).filter(|gone| gone.len() == volumes.len()).map(|gone| {
+            warning(
+                format!("the other site of the mirror {name} has lost or deleted every volume; only the copies here are left of {}", text::some_names(&gone)),
+                list("promote them by name, or delete them"),
+            )
+        }),
     };
     contested.into_iter().chain(failure).collect()
 }

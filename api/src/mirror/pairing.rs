@@ -7,7 +7,7 @@ use csnap_admin::{agents, text};
 use csnap_mirror::shell::wire::Hello;
 use csnap_mirror::shell::{Broken, Link, Token, new_key, public_hash};
 use csnap_proto::message::mirror::{
-    End, Invitation, LIST_MAX, Mirror, MirrorRequest, NAME_BYTES_MAX, Settings,
+    Change, End, Invitation, LIST_MAX, Mirror, MirrorRequest, NAME_BYTES_MAX, Settings,
 };
 use csnap_proto::message::policy::is_pattern;
 use csnap_proto::{Feature, Name, WallMillis};
@@ -107,7 +107,13 @@ impl Cluster {
                     mirror.patterns = patterns.to_vec();
                 }
             };
-            site::edit(&mut session, name, change).await.map(drop)
+            site::edit(&mut session, name, change).await?;
+            let named = site::volumes(&mut session, name, false)
+                .await?
+                .0
+                .into_iter()
+                .filter(|it| patterns.contains(&it.row.name.to_string()));
+            site::change(&mut session, name, named.map(|it| (it.row.volume, Change::Readmit)).collect()).await
         };
         let set = set.await;
         session.finish(set).await

@@ -19,7 +19,7 @@ use super::site;
 use super::transfer::{Paused, Transfers};
 use crate::cluster::Cluster;
 use crate::delete::DeleteOptions;
-use crate::error::{Code, one_line};
+use crate::error::one_line;
 use crate::repo::runner::is_fenced;
 use crate::session::Session;
 use crate::staging::Room;
@@ -81,8 +81,8 @@ pub(super) async fn run(cluster: &Cluster, name: &Name, mut link: Link) -> anyho
         round.session.close().await;
         let is_overtaken = site::mirror(&mut session, name).await?.orders != orders.0;
         let error = match result {
-            Ok(has_seeded) => {
-                (due, retry) = (if has_seeded { began } else { began + every }, RETRY[0]);
+            Ok(is_due) => {
+                (due, retry) = (if is_due { began } else { began + every }, RETRY[0]);
                 site::set_trouble(&mut session, name, summary(&round.troubles).as_deref()).await?;
                 continue;
             }
@@ -131,7 +131,7 @@ fn summary(troubles: &[String]) -> Option<String> {
 }
 
 impl Round<'_> {
-    /// Returns whether a new copy is ready to join the runs.
+    /// Returns whether another round is due at once: a new copy is ready to join the runs, or the run was an older one.
     async fn run(
         &mut self,
         is_other_ending: bool,
@@ -147,7 +147,8 @@ impl Round<'_> {
         }
         self.confirm().await?;
         let wanted = plan::wanted_run(&self.own, &self.other, &self.taken, may_resume);
-        if !wanted.is_empty() && !self.mirror.is_ending {
+        let is_fresh = !wanted.is_empty();
+        if is_fresh && !self.mirror.is_ending {
             self.list_other(&Request::Take(wanted)).await?;
         }
         let (own, other) = (self.own.clone(), self.other.clone());
@@ -183,7 +184,7 @@ impl Round<'_> {
             }
             has_seeded |= self.seed(&mut transfers, job, until).await?;
         }
-        Ok(has_seeded)
+        Ok(has_seeded || !is_fresh && !run.is_empty() && self.troubles.is_empty())
     }
 
     async fn list_other(&mut self, request: &Request) -> anyhow::Result<()> {
@@ -209,25 +210,26 @@ impl Round<'_> {
             self.list_own().await?;
         }
         site::prune(&mut self.session, &source::released(&self.own)).await?;
-        let outlives_ms = chores::outlives_ms(&self.mirror.settings);
-        for gone in self.own.0.iter().filter(|it| it.row.gone_ms > Some(outlives_ms)) {
-            let options = DeleteOptions::new().recursive(true);
-            let deleted = match self.cluster.delete_volume(&gone.row.name, &options).await {
-                Err(error) if error.code() == Code::NeedsConsent => {
-                    self.cluster.delete_volume(&gone.row.name, &options.now(true)).await
-                }
-                deleted => deleted,
-            };
-            // A hold or a reader keeps it.
-            deleted.iter().for_each(|_| {
-                info!("deleted {}, whose primary is gone, and whose retention has ended", gone.row.name)
-            });
+        let settings = &self.mirror.settings;
+        // Also before a run, which may need the space.
+        let expired = [
+            chores::expired(&self.own, &self.other, settings),
+            chores::outlived(&self.own, settings, site::now()),
+        ]
+        .concat();
+        site::prune(&mut self.session, &expired).await?;
+        for gone in chores::abandoned(&self.own, &self.other, settings) {
+            // A hold, a reader or a trash without room keeps it.
+            if self.cluster.delete_volume(&gone.row.name, &DeleteOptions::new().recursive(true)).await.is_ok()
+            {
+                info!("deleted {}, whose primary is gone, and whose retention has ended", gone.row.name);
+            }
         }
         let requests = chores::properties(&self.own, &self.other, &self.taken);
         for request in requests.iter().cloned() {
             self.troubles.extend(self.session.request(request).await.err().as_ref().map(one_line));
         }
-        if requests.is_empty() { Ok(()) } else { self.list_own().await }
+        if requests.is_empty() && expired.is_empty() { Ok(()) } else { self.list_own().await }
     }
 
     async fn confirm(&mut self) -> anyhow::Result<()> {

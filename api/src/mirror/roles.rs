@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use csnap_admin::text;
 use csnap_mirror::core::{Volume, source};
-use csnap_proto::message::mirror::{Change, End, Mirror, MirrorRequest, Role};
+use csnap_proto::message::mirror::{Change, End, Kind, Mirror, MirrorRequest, Role};
 use csnap_proto::message::operate::OperatorRequest;
 use csnap_proto::{Name, RequestToken, Target, WallMillis};
 use csnap_transport::os::draw;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::runner::POLL_EVERY;
 use super::site;
-use super::status::{MirroredVolume, describe, is_handed_over};
+use super::status::{MirroredVolume, describe_promoted, is_handed_over};
 use crate::cluster::Cluster;
 use crate::consent::{Consent, Loss};
 use crate::diff;
@@ -157,16 +157,26 @@ impl Command<'_> {
 
     async fn promote(&mut self, consent: Consent) -> anyhow::Result<Vec<MirroredVolume>> {
         let (name, mirror) = (self.name, site::mirror(&mut self.session, self.name).await?);
-        let mut volumes =
-            self.chosen(false, |it| it.role() != Role::Excluded && it.row.gone_ms.is_none()).await?;
+        let mut volumes = self.chosen(false, |it| it.role() != Role::Excluded).await?;
         volumes.retain(|it| it.role() != Role::Primary);
+        let deleted = names(&Vec::from_iter(
+            volumes.extract_if(.., |it| it.row.gone_ms.is_some() && self.named.is_empty()),
+        ));
+        if !deleted.is_empty() {
+            let deleted = text::some_names(&deleted);
+            let why = format!("the other site has deleted {deleted}; name such a copy to promote it");
+            if volumes.is_empty() {
+                fail!(NotFound, "nothing was promoted, because {why}");
+            }
+            self.session.events.notice(&format!("warning: {why}"));
+        }
         let is_unfinished =
             |it: &mut Volume| it.role().is_copy() && it.row.base.is_none() && self.named.is_empty();
         let unfinished = names(&Vec::from_iter(volumes.extract_if(.., is_unfinished)));
         if volumes.is_empty() && !unfinished.is_empty() {
             fail!(NotFound, "no copy of {name} is complete yet; see csnap mirror list");
         }
-        let shown = Vec::from_iter(volumes.iter().filter_map(|it| describe(&mirror, it)));
+        let shown = Vec::from_iter(volumes.iter().filter_map(|it| describe_promoted(&mirror, it)));
         consent.check(self.losses(&mirror, &volumes).await?)?;
         self.session.set_consent(consent).await?;
         self.change(&volumes, Change::Promote { is_forced: consent == Consent::Given }).await?;
@@ -182,7 +192,7 @@ impl Command<'_> {
 
     async fn losses(&mut self, mirror: &Mirror, volumes: &[Volume]) -> anyhow::Result<Vec<Loss>> {
         let old = volumes.iter().filter(|it| it.role().is_copy() && !is_handed_over(it));
-        let old = Vec::from_iter(old.filter_map(|it| describe(mirror, it)));
+        let old = Vec::from_iter(old.filter_map(|it| describe_promoted(mirror, it)));
         let mut losses =
             Vec::from_iter(old.iter().filter_map(|it| it.lag).max().map(|age| Loss::RecentWrites {
                 volumes: old.iter().map(|it| it.name.clone()).collect(),
@@ -257,13 +267,26 @@ impl Command<'_> {
         Ok(names(&volumes).into_iter().zip(last.into_iter().map(std::result::Result::err)).collect())
     }
 
+    /// A snapshot that is being sent is free once the transfer has noticed the order.
+    async fn release_bases(&mut self) -> anyhow::Result<()> {
+        let until = Instant::now() + 5 * POLL_EVERY;
+        loop {
+            let own = site::volumes(&mut self.session, self.name, true).await?;
+            site::prune(&mut self.session, &source::released(&own)).await?;
+            let mut left = own.0.iter().filter(|it| it.role() == Role::Excluded).flat_map(|it| &it.snapshots);
+            if !left.any(|it| matches!(it.kind, Kind::Sent(_)) && !it.is_free) || Instant::now() > until {
+                return Ok(());
+            }
+            self.session.pause(POLL_EVERY / 2).await?;
+        }
+    }
+
     async fn remove(&mut self) -> anyhow::Result<()> {
         let (name, is_whole) = (self.name, self.named.is_empty());
         let mirror = site::edit(&mut self.session, name, |mirror| mirror.is_ending |= is_whole).await?;
         let volumes = self.chosen(false, |_| true).await?;
         self.change(&volumes, Change::Exclude).await?;
-        let released = source::released(&site::volumes(&mut self.session, name, true).await?);
-        site::prune(&mut self.session, &released).await?;
+        self.release_bases().await?;
         if !is_whole {
             return Ok(());
         }

@@ -221,6 +221,15 @@ async fn admit(
     let (nth, mut link, hello) =
         Link::accept(tcp, &Vec::from_iter(own.iter().map(|(_, mirror)| &mirror.key))).await?;
     let (name, mut session, key) = (&own[nth].0, cluster.session().await?, Some(link.peer_key));
+    if matches!(hello, Hello::Pair { .. }) && own[nth].1.peer_key != key {
+        // A new site lacks their primaries, so they would count as deleted.
+        if site::volumes(&mut session, name, false).await?.0.iter().any(|it| it.role().is_copy()) {
+            let refusal = format!(
+                "it has copies from its former second site; run csnap mirror promote {name} --force there first, and delete any copy that is left"
+            );
+            return link.send(&Reply::Failed(refusal)).await.map(|()| None);
+        }
+    }
     let change = |mirror: &mut Mirror| {
         let End::Listens { invitation, .. } = &mut mirror.end else { return };
         match (&hello, invitation.as_mut()) {

@@ -18,7 +18,9 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
+use super::runner::POLL_EVERY;
 use super::site;
+use super::transfer::Paused;
 use crate::cluster::Cluster;
 use crate::copy::{attach, release, without};
 use crate::error::{Code, code_of, one_line};
@@ -95,7 +97,10 @@ impl Server<'_> {
                 site::change(&mut self.session, name, changes).await?;
                 site::prune(&mut self.session, &replaced).await.map(|()| Reply::Done)
             }
-            Request::Fetch(fetch) => Box::pin(self.fetch(fetch)).await,
+            Request::Fetch(fetch) => tokio::select! {
+                ordered = Box::pin(next_order(self.cluster, name, mirror.orders)) => ordered.and_then(|()| Err(anyhow::anyhow!(Paused))).context(Broken),
+                sent = Box::pin(self.fetch(fetch)) => sent,
+            },
         }
     }
 
@@ -157,6 +162,16 @@ impl Server<'_> {
         let sent = sent.await;
         release(&snapshot, sent).await
     }
+}
+
+/// An operator's command must not wait for a long transfer, which keeps its snapshot open.
+async fn next_order(cluster: &Cluster, name: &Name, orders: u64) -> anyhow::Result<()> {
+    tokio::time::sleep(POLL_EVERY).await;
+    let mut session = cluster.session().await?;
+    while site::mirror(&mut session, name).await?.orders == orders {
+        session.pause(POLL_EVERY).await?;
+    }
+    Ok(())
 }
 
 fn target(volume: &Volume, snapshot: &SnapshotRow) -> Target {

@@ -81,6 +81,8 @@ pub enum MirrorRole {
 pub enum MirrorState {
     /// The first copy is not complete.
     FirstCopy,
+    /// The volume was a primary beside another, and has not had a run from that one yet.
+    Resyncing,
     /// The copy follows its primary.
     Ok,
     /// The copy lags by more than two intervals and two minutes, or the first is not complete after that time.
@@ -137,6 +139,13 @@ pub(super) fn is_handed_over(volume: &Volume) -> bool {
         || !state.is_seeded_only && state.base.is_some_and(|base| state.role.is_final(base))
 }
 
+/// As it would be promoted. A copy that is resyncing goes on from what this site wrote last.
+pub(super) fn describe_promoted(mirror: &wire::Mirror, volume: &Volume) -> Option<MirroredVolume> {
+    let mut volume = volume.clone();
+    volume.row.state.is_seeded_only &= !volume.role().is_copy();
+    describe(mirror, &volume)
+}
+
 /// `None` for a volume that has left the mirror.
 pub(super) fn describe(mirror: &wire::Mirror, volume: &Volume) -> Option<MirroredVolume> {
     let (row, age) =
@@ -157,6 +166,7 @@ pub(super) fn describe(mirror: &wire::Mirror, volume: &Volume) -> Option<Mirrore
         _ if lag.unwrap_or(age(row.state.joined)) > 2 * Duration::from_millis(every_ms) + LATE_AFTER => {
             MirrorState::Late
         }
+        None if role == MirrorRole::Copy && row.base.is_some() => MirrorState::Resyncing,
         None => MirrorState::FirstCopy,
         Some(_) => MirrorState::Ok,
     };

@@ -148,7 +148,7 @@ impl Transfers<'_> {
                 bail!("the pool had too little space");
             }
             progress.total_bytes = progress.done_bytes.saturating_add(data_bytes);
-            Box::pin(receive(session, line, &writer, progress, until)).await
+            Box::pin(receive(self, session, line, &writer, progress, until)).await
         };
         let received = received.await;
         writer.close(received).await
@@ -173,6 +173,7 @@ async fn copy_back(session: &mut Session, writer: &Writer, base: &Target) -> any
 
 /// Writes what the other site sends, and records how far that is durable.
 async fn receive(
+    of: &Transfers<'_>,
     session: &mut Session,
     line: Line<'_>,
     writer: &Writer,
@@ -198,7 +199,9 @@ async fn receive(
             written.and(saved.await)?;
             if progress.is_complete {
                 return Ok(());
-            } else if is_wanted || until.is_some_and(|until| Instant::now() > until) {
+            }
+            let has_new_settings = site::mirror(session, of.mirror).await?.settings != of.settings;
+            if is_wanted || has_new_settings || until.is_some_and(|until| Instant::now() > until) {
                 bail!(Paused);
             }
         }

@@ -44,7 +44,8 @@ pub(crate) enum Mirror {
     Set {
         /// The mirror.
         name: Name,
-        /// Names and patterns that replace the present ones. A volume that has joined stays until you remove it.
+        /// Names and patterns that replace the present ones. A volume that has joined stays until you remove it. One that you have
+        /// removed joins again only if you name it.
         #[arg(value_name = "VOLUMES")]
         patterns: Vec<String>,
         #[command(flatten)]

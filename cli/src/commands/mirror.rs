@@ -73,7 +73,7 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: Mirror) -> anyho
 }
 
 fn seconds(lag: Duration) -> String {
-    interval(Duration::from_secs(lag.as_secs()))
+    if lag.as_secs() == 0 { "0s".to_owned() } else { interval(Duration::from_secs(lag.as_secs())) }
 }
 
 fn promotion(volumes: &[MirroredVolume]) -> String {
@@ -97,7 +97,7 @@ pub(crate) async fn snapshot_of_copy(cluster: &Cluster, volume: &Name) -> anyhow
             Ok(snapshot)
         }
         Some(None) => {
-            fail!(NotFound, "the first copy of {volume} is not complete yet; see csnap mirror list")
+            fail!(NotFound, "the copy of {volume} is not complete yet; see csnap mirror list")
         }
         None => fail!(Invalid, "expected a snapshot name, VOL@SNAP"),
     }

@@ -7,7 +7,7 @@ use csnap_proto::message::label::{Labels, ObjectId};
 use csnap_proto::message::mirror::{Change, Kind, MirrorRequest, Partner, Role, Settings, SnapshotRow};
 use csnap_proto::message::operate::OperatorRequest;
 use csnap_proto::message::policy::{Limit, PolicyRequest};
-use csnap_proto::{Epoch, Name, Target, VolumeId};
+use csnap_proto::{Epoch, Name, Target, VolumeId, WallMillis};
 
 use super::source::Confirmation;
 use super::{Site, Volume, portable};
@@ -23,7 +23,7 @@ fn pairs<'a>(own: &'a Site, other: &'a Site) -> impl Iterator<Item = (&'a Volume
 
 /// The changes of this site's roles. None of them loses a write.
 pub fn roles(mirror: &Name, own: &Site, other: &Site, is_other_ending: bool) -> Option<OperatorRequest> {
-    let partners = other.by_id();
+    let (partners, counting) = (other.by_id(), own.by_id());
     let change = |volume: &Volume| {
         let partner = partners.get(&volume.id());
         let is_handed_over = |it: &&SnapshotRow| {
@@ -33,6 +33,8 @@ pub fn roles(mirror: &Name, own: &Site, other: &Site, is_other_ending: bool) -> 
         };
         let seen = match partner.map(|it| it.role()) {
             _ if volume.role() == Role::Excluded => return None,
+            // It came back from the trash, and the mirror has made another copy meanwhile.
+            _ if !std::ptr::eq(volume, counting[&volume.id()]) => return Some(Change::Exclude),
             // Its last writes are with the other site, which has been promoted.
             Some(role)
                 if role.is_source()
@@ -40,9 +42,7 @@ pub fn roles(mirror: &Name, own: &Site, other: &Site, is_other_ending: bool) -> 
             {
                 return Some(Change::Follow(last.epoch));
             }
-            role if is_other_ending || role == Some(Role::Excluded) => {
-                return (volume.role() == Role::Primary).then_some(Change::Exclude);
-            }
+            role if is_other_ending || role == Some(Role::Excluded) => return Some(Change::Exclude),
             Some(Role::Primary) => Partner::Primary,
             Some(Role::Demoted { .. }) => Partner::Demoted,
             Some(_) => Partner::Copy,
@@ -153,8 +153,29 @@ pub fn expired(own: &Site, other: &Site, settings: &Settings) -> Vec<(VolumeId, 
     pairs(own, other).flat_map(of_pair).collect()
 }
 
+/// The runs that promoted volumes have received as copies, once the retention would have dropped them.
+pub fn outlived(own: &Site, settings: &Settings, now: WallMillis) -> Vec<(VolumeId, Epoch)> {
+    let is_old = |it: &&SnapshotRow| {
+        it.kind == Kind::Received && it.is_free && now.0.saturating_sub(it.created.0) > outlives_ms(settings)
+    };
+    let of_volume = |volume: &Volume| {
+        let old = volume.snapshots.iter().filter(is_old).filter(|it| Some(it.epoch) < volume.row.state.base);
+        Vec::from_iter(old.map(|it| (volume.row.volume, it.epoch)))
+    };
+    own.0.iter().filter(|it| it.role().is_source()).flat_map(of_volume).collect()
+}
+
+/// The copies whose primary was deleted, and whose retention has ended. One with a snapshot of this site's own stays. So do all of them
+/// if the other site has no volume left, because it may have lost its pool.
+pub fn abandoned<'a>(own: &'a Site, other: &Site, settings: &Settings) -> Vec<&'a Volume> {
+    let has_ended = |it: &&Volume| {
+        it.row.gone_ms > Some(outlives_ms(settings)) && it.snapshots.iter().all(|it| it.kind != Kind::Own)
+    };
+    own.0.iter().filter(has_ended).filter(|_| !other.0.is_empty()).collect()
+}
+
 /// For how long a copy outlives its primary: as long as the retention would have kept its last run.
-pub fn outlives_ms(&Settings { every_ms, keep, .. }: &Settings) -> u64 {
+fn outlives_ms(&Settings { every_ms, keep, .. }: &Settings) -> u64 {
     let periods = [every_ms, DAY_MS, 7 * DAY_MS, 31 * DAY_MS];
     periods
         .into_iter()

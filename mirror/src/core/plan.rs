@@ -70,8 +70,7 @@ fn pairs<'a>(own: &'a Site, other: &'a Site, taken: &BTreeSet<Name>) -> (Vec<Pai
         let (name, copy) = (&source.row.name, copies.get(&source.id()).copied());
         let trouble = match (source.role(), copy) {
             (_, Some(own)) if !own.role().is_copy() => continue,
-            (Role::Excluded | Role::Copy { .. }, None) => continue,
-            (Role::Excluded, _) => "has left the mirror at the other site; remove it here too",
+            (Role::Excluded, _) | (Role::Copy { .. }, None) => continue,
             (Role::Copy { .. }, _) => "has a primary at neither site; promote one with --force",
             (_, None) if taken.contains(name) => "is the name of another volume here; rename one of the two",
             (_, Some(copy)) if !copy.row.is_thin => {

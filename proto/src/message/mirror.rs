@@ -100,7 +100,7 @@ pub struct Mirrored {
     pub role: Role,
     /// Of a copy, the snapshot that a promotion continues from. Otherwise the newest that the other site is known to have.
     pub base: Option<Epoch>,
-    /// The other site has the base only as a start, and cannot be promoted yet.
+    /// The copy has the base only as a start, and has had no run since. A primary's copy then cannot be promoted yet.
     pub is_seeded_only: bool,
     pub joined: WallMillis,
     /// Both sites have written the volume, or may do so.
@@ -220,6 +220,8 @@ pub enum Change {
     /// A demoted volume becomes a copy. This snapshot must have all its writes.
     Follow(Epoch),
     Exclude,
+    /// A volume that has left the mirror may be picked up again, as a new one.
+    Readmit,
     /// The other site has this snapshot.
     Confirm {
         base: Epoch,
@@ -367,7 +369,11 @@ impl Mirrored {
             },
             role => role,
         };
-        let is_contested = role.is_source() && matches!(partner, Partner::Primary | Partner::Demoted);
+        let is_contested = matches!(
+            (role, partner),
+            (Role::Primary | Role::Demoted { .. }, Partner::Primary)
+                | (Role::Demoted { .. }, Partner::Demoted)
+        );
         Self { role, is_contested, ..self.clone() }
     }
 }

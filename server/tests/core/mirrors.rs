@@ -68,10 +68,10 @@ impl World {
                 peer_trouble: None,
             };
             pool.order(MirrorRequest::Set { name: name("dr"), replaces: None, mirror: Some(mirror.into()) })
-                .unwrap();
+                .expect("it cannot fail");
         }
         for volume in ["a", "b"] {
-            pools[0].command(volume_from(Source::Thin, volume, CHUNKS * 4096)).unwrap();
+            pools[0].command(volume_from(Source::Thin, volume, CHUNKS * 4096)).expect("it cannot fail");
         }
         let (contents, runs, before, apart, own_bases, counts) = Default::default();
         Self {
@@ -120,7 +120,10 @@ impl World {
         let _ = match self.rng.below(40) {
             0..14 => self.write(at),
             14..26 if self.depth < 2 => self.pull(at),
-            26 | 27 => Ok(self.pools[at].crash()),
+            26 | 27 => {
+                self.pools[at].crash();
+                Ok(())
+            }
             28 | 29 => self.switch(at, Change::Demote),
             30..33 => self.switch(at, Change::Promote { is_forced: false }),
             33 if self.rng.below(2) == 0 => self.switch(at, Change::Promote { is_forced: true }),
@@ -134,7 +137,7 @@ impl World {
     /// A guest tries any volume, whatever its role.
     fn write(&mut self, at: usize) -> Result<(), Stopped> {
         let volume = self.pick(&Vec::from_iter(self.pools[at].state().volumes().map(|it| it.id)))?;
-        let (chunk, value) = (self.rng.below(CHUNKS), u32::try_from(self.number()).unwrap());
+        let (chunk, value) = (self.rng.below(CHUNKS), u32::try_from(self.number()).expect("it cannot fail"));
         self.pools[at].write(None, volume, chunk, value)
     }
 
@@ -225,9 +228,9 @@ impl World {
                 .change(vec![(row.volume, Change::Follow(row.state.base.unwrap_or(Epoch::BEFORE_ALL)))])
                 .is_err()
             {
-                let epoch = pool.state().volume(row.volume).unwrap().epoch;
+                let epoch = pool.state().volume(row.volume).expect("it cannot fail").epoch;
                 pool.command(OperatorRequest::SnapshotCreate { target: diverged, token })?;
-                pool.change(vec![(row.volume, Change::Follow(epoch))]).unwrap();
+                pool.change(vec![(row.volume, Change::Follow(epoch))]).expect("it cannot fail");
             }
             self.count("reversals");
         }
@@ -250,15 +253,25 @@ impl World {
                     );
                     self.runs.entry(snapshot.token).or_insert(step);
                 }
-                let (live, base) =
-                    (pool.read(volume, None), part.base.map(|it| state.snapshot(volume, it).unwrap().token));
+                let (live, base) = (
+                    pool.read(volume, None),
+                    part.base.map(|it| state.snapshot(volume, it).expect("it cannot fail").token),
+                );
                 match self.before.insert((at, volume), (part.role, live.clone())) {
                     Some((role, _)) if role.is_copy() && !part.role.is_copy() => {
-                        assert_eq!(live, self.contents[&base.unwrap()], "a promoted copy is not at its base");
+                        assert_eq!(
+                            live,
+                            self.contents[&base.expect("it cannot fail")],
+                            "a promoted copy is not at its base"
+                        );
                     }
                     Some((role, last)) if !role.is_copy() && part.role.is_copy() => {
-                        assert_eq!(last, self.contents[&base.unwrap()], "a write is in no snapshot");
-                        self.own_bases.insert((at, base.unwrap()));
+                        assert_eq!(
+                            last,
+                            self.contents[&base.expect("it cannot fail")],
+                            "a write is in no snapshot"
+                        );
+                        self.own_bases.insert((at, base.expect("it cannot fail")));
                     }
                     _ => {}
                 }
@@ -292,7 +305,7 @@ impl World {
         self.is_calm = true;
         for _ in 0..3 {
             self.pull_both();
-            self.reverse(0).unwrap();
+            self.reverse(0).expect("it cannot fail");
             self.pull_both();
             let [own, other] = [0, 1].map(|at| self.pools[at].list());
             let lacks_primary = |it: &&Volume| {
@@ -305,7 +318,7 @@ impl World {
                 own.0.iter().filter(|it| it.role().is_copy() && it.row.base.is_some()).filter(lacks_primary);
             self.pools[0]
                 .change(orphans.map(|it| (it.row.volume, Change::Promote { is_forced: true })).collect())
-                .unwrap();
+                .expect("it cannot fail");
             self.check();
         }
         let sites = [0, 1].map(|at| self.pools[at].list());
@@ -342,9 +355,9 @@ impl World {
 /// Returns how often each kind of event has happened.
 fn run_seeds(broken: Broken) -> BTreeMap<&'static str, u64> {
     let seeds = std::env::var("CSNAP_MIRROR_SEEDS").unwrap_or_else(|_| "0..40".into());
-    let (first, end) = seeds.split_once("..").unwrap();
+    let (first, end) = seeds.split_once("..").expect("it cannot fail");
     let mut counts = BTreeMap::new();
-    for seed in first.parse().unwrap()..end.parse().unwrap() {
+    for seed in first.parse().expect("it cannot fail")..end.parse().expect("it cannot fail") {
         println!("seed {seed}");
         let mut world = World { counts, ..World::new(seed, broken) };
         (0..150).for_each(|_| world.step());

@@ -132,8 +132,19 @@ fn copies_follow_what_happens_to_their_primaries() {
     assert!(sites.must("n2", "metrics").contains(r#"csnap_mirror_lag_seconds{mirror="dr",volume="renamed""#));
     assert!(sites.snapshots("n1", "vm-template") <= 3);
 
-    sites.must("n2", "mirror remove dr");
-    wait_until("the first site has ended the mirror", || sites.json("n1", "mirror list") == json!([]));
+    sites.must("n2", "mirror remove dr vm-template");
+    wait_until("the first site has taken it out", || sites.row("n1", "vm-template").is_null());
+    sites.must("n2", "volume rename vm-template former");
+    sites.must("n1", "mirror set dr vm-* vm-template");
+    sites.assert_copied("vm-template");
+
+    sites.must("n2", "mirror set dr --rate 32K");
+    std::fs::write(sites.0.root("data"), noise(1, 8 << 20)).unwrap();
+    must("nbdcopy", &["--flush", path(&sites.0.root("data")), sites.must("n1", "attach vm-template").trim()]);
+    wait_until("a transfer runs", || sites.row("n2", "vm-template")["progress"].is_object());
+    sites.must("n1", "mirror remove dr");
+    wait_until("the second site has ended the mirror", || sites.json("n2", "mirror list") == json!([]));
+    sites.io("n2", "vm-template", "read -P 1 0 4M");
     assert_eq!(sites.snapshots("n1", "vm-template"), 1);
     sites.assert_same(("n1", "renamed"), ("n2", "renamed"));
     sites.io("n2", "renamed", "write -P 6 0 4k");
@@ -185,6 +196,14 @@ fn the_sites_switch_and_fail_over_with_either_layout() {
     write("n1", 5);
     sites.must("n2", "mirror set dr --every 1s --keep 20");
     sites.assert_copied("vm-flat");
+
+    sites.must("n1", "mirror demote dr");
+    sites.must("n2", "mirror promote dr");
+    sites.wait_for("n1", "vm-flat", "role", "copy");
+    sites.must("n3", "cluster init --pool third --out ca3 n3=10.77.0.3");
+    sites.must("n3", "cluster install ca3/n3.bundle --root n3");
+    write_secret(&sites.0.root("token"), &sites.must("n1", "mirror token dr"));
+    sites.refuses("n3", "mirror add dr token", "it has copies");
 }
 
 #[test]
@@ -220,6 +239,13 @@ fn a_transfer_resumes_after_a_restart_and_waits_for_space() {
     wait_until("the full pool is reported", || sites.0.health("n1").contains("space"));
     disk.give_back("ballast");
     sites.assert_copied("vm-1");
+
+    sites.must("n2", "mirror set dr --every 1s --keep 1 --keep-daily 0");
+    sites.must("n1", "volume delete vm-1 --recursive --now");
+    wait_until("the loss of every volume is reported", || sites.0.health("n2").contains("every volume"));
+    sites.refuses("n2", "mirror promote dr --force", "has deleted vm-1");
+    std::thread::sleep(Duration::from_secs(3));
+    sites.must("n2", "mirror promote dr vm-1 --force");
     sites.0.stop(&["n2"]);
 }
 

@@ -67,7 +67,7 @@ impl Pool {
     }
 
     pub(super) fn pass(&mut self, time: Duration) {
-        self.desk.wall.0 += u64::try_from(time.as_millis()).unwrap();
+        self.desk.wall.0 += u64::try_from(time.as_millis()).expect("it cannot fail");
         self.desk.pass(time);
         self.desk.sent.clear();
     }
@@ -90,7 +90,7 @@ impl Pool {
     }
 
     pub(super) fn start(&mut self) -> Process {
-        Process(self.connect(None, Attach::Operator).unwrap())
+        Process(self.connect(None, Attach::Operator).expect("it cannot fail"))
     }
 
     pub(super) fn end(&mut self, process: Process) {

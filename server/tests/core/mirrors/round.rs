@@ -48,6 +48,9 @@ impl Round<'_> {
         for request in chores::properties(&self.own(), &other, &self.world.pools[at].names()) {
             let _ = self.world.pools[at].ask(self.runner, request);
         }
+        let outlived = chores::outlived(&self.own(), &SETTINGS, self.world.pools[at].desk.wall);
+        let expired = chores::expired(&self.own(), &other, &SETTINGS);
+        self.order(MirrorRequest::Prune([expired, outlived].concat()))?;
         self.confirm(&other)?;
         let (own, taken) = (self.own(), self.world.pools[at].names());
         let wanted = plan::wanted_run(&own, &other, &taken, self.world.rng.below(4) > 0);
@@ -96,7 +99,7 @@ impl Round<'_> {
                 self.transfer(volume, job, leg)?;
             }
         }
-        Ok(last.unwrap())
+        Ok(last.expect("it cannot fail"))
     }
 
     fn create(&mut self, job: &Job<'_>) -> Result<VolumeId, Stopped> {
@@ -109,7 +112,9 @@ impl Round<'_> {
             let own = pool.list();
             let mut parents = own.0.iter().filter_map(|it| Some((it, it.find(row.origin?)?)));
             let (volume, snapshot) = parents.next().ok_or(Stopped)?;
-            how = Source::Scratch { of: format!("{}@{}", volume.row.name, snapshot.name).parse().unwrap() };
+            how = Source::Scratch {
+                of: format!("{}@{}", volume.row.name, snapshot.name).parse().expect("it cannot fail"),
+            };
             self.world.count("copies that are clones");
         }
         let OperatorReply::Volume(made) = self.ask(volume_from(how, row.name.as_str(), CHUNKS * 4096))?
@@ -132,7 +137,7 @@ impl Round<'_> {
         };
         let (source, from) = (&self.world.pools[1 - self.at], job.source.row.volume);
         let base = match since {
-            Since::Snapshot(token) => Some(job.source.find(token).unwrap().epoch),
+            Since::Snapshot(token) => Some(job.source.find(token).expect("it cannot fail").epoch),
             Since::Origin | Since::Nothing => None,
         };
         if base
@@ -156,7 +161,7 @@ impl Round<'_> {
                 Some(self.runner),
                 volume,
                 chunk,
-                content[usize::try_from(chunk).unwrap()],
+                content[usize::try_from(chunk).expect("it cannot fail")],
             )?;
             if self.world.rng.below(2) == 0 {
                 self.order(MirrorRequest::Progress(volume, Progress { offset: chunk + 1, ..progress }))?;

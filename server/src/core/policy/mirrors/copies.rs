@@ -136,7 +136,9 @@ impl<'a> View<'a> {
             Purpose::Run { is_final } => (Role::Copy { is_final, gone_at_ms: None }, Some(epoch)),
             Purpose::Carried | Purpose::Seed => (state.role, state.base),
         };
-        records.push(record_of(volume, Mirrored { role, base, staged: None, ..state.clone() }));
+        let is_seeded_only = state.is_seeded_only && !matches!(purpose, Purpose::Run { .. });
+        records
+            .push(record_of(volume, Mirrored { role, base, is_seeded_only, staged: None, ..state.clone() }));
         Ok(records)
     }
 

@@ -192,7 +192,7 @@ impl<'a> View<'a> {
             return Err(Refusal::new(RefusalKind::NoSpace, reason));
         }
         let join = |of: &Volume| {
-            let numbers = [of.id.0, of.created.0].map(u64::to_le_bytes);
+            let numbers = [of.id.0, of.created.0, turn.wall().0].map(u64::to_le_bytes);
             let hash = blake3::Hasher::new()
                 .update(&turn.state().pool().0)
                 .update(numbers.as_flattened())

@@ -75,15 +75,18 @@ impl View<'_> {
             (Change::Confirm { base, is_seeded_only }, role) if role.is_source() && self.has(of, base) => {
                 Mirrored { base: Some(base), is_seeded_only, ..before.clone() }
             }
-            (Change::Confirm { .. }, _)
+            (Change::Readmit, Role::Excluded) => {
+                return Ok(vec![Record::Policy(PolicyRecord::Mirrored(volume, None))]);
+            }
+            (Change::Confirm { .. } | Change::Readmit, _)
             | (Change::Demote, Role::Demoted { .. })
             | (Change::Promote { .. }, Role::Primary) => return Ok(records),
             (Change::Demote, Role::Primary) => {
                 self.check_is_unused(of)?;
                 Mirrored { role: Role::Demoted { since: of.epoch }, ..before.clone() }
             }
-            (Change::Promote { is_forced }, role @ Role::Demoted { .. }) => {
-                let is_offered = |epoch| role.is_final(epoch) && self.kind(volume, epoch).is_of_run();
+            (Change::Promote { is_forced }, Role::Demoted { .. }) => {
+                let is_offered = |epoch| self.is_handed_over(of, before, epoch);
                 if !is_forced && self.turn.kept_snapshots(volume).any(is_offered) {
                     return Err(invalid(format!(
                         "{} was handed over, so the other site may be writing it",
@@ -114,7 +117,12 @@ impl View<'_> {
                 if of.origin == Origin::Pool && of.layers_from().is_none() {
                     records.push(Record::VolumeThin { volume, from: of.epoch, parent: None });
                 }
-                Mirrored { base: Some(at), ..with(Role::COPY) }
+                Mirrored {
+                    base: Some(at),
+                    is_seeded_only: !self.is_handed_over(of, before, at),
+                    joined: self.turn.wall(),
+                    ..with(Role::COPY)
+                }
             }
             (Change::Exclude, Role::Copy { .. }) => {
                 let newest = || self.turn.kept_snapshots(volume).last();
@@ -137,6 +145,11 @@ impl View<'_> {
         };
         records.extend((after != *before).then(|| record_of(volume, after)));
         Ok(records)
+    }
+
+    /// Whether the other site has continued from this snapshot.
+    fn is_handed_over(self, of: &Volume, state: &Mirrored, epoch: Epoch) -> bool {
+        state.role.is_final(epoch) && self.kind(of.id, epoch).is_of_run()
     }
 
     fn has(self, of: &Volume, epoch: Epoch) -> bool {
