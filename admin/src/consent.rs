@@ -130,6 +130,11 @@ pub enum Loss {
         /// The demoted volumes.
         volumes: Vec<Name>,
     },
+    /// The data of an encrypted volume would be stored without encryption.
+    Encryption {
+        /// The volume.
+        volume: Name,
+    },
 }
 
 fn as_text<S: serde::Serializer>(value: &impl fmt::Display, serializer: S) -> Result<S::Ok, S::Error> {
@@ -189,6 +194,9 @@ impl fmt::Display for Loss {
                     "let both sites write {}, if the other has been promoted",
                     text::some_names(volumes)
                 )
+            }
+            Self::Encryption { volume } => {
+                write!(f, "store the data of the encrypted volume {volume} without encryption")
             }
             Self::Locks => write!(f, "forget all locks and keys"),
         }

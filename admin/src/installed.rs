@@ -1,6 +1,6 @@
 //! Where an installed node keeps its files, and how commands find it without `--dir`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -145,6 +145,8 @@ pub struct HostSummary {
     pub repositories: Option<BTreeSet<Name>>,
     /// The names that stand for different repositories on different hosts.
     pub ambiguous_repositories: BTreeSet<Name>,
+    /// The ids of the master keys that each running server has, by its name.
+    pub keys: BTreeMap<String, BTreeSet<String>>,
     /// The host that renews certificates, and their lifetime in seconds.
     pub authority: Option<(Name, i64)>,
     /// The host daemons of the other members, those that answer first.
@@ -172,6 +174,7 @@ impl HostSummary {
         Some(Self {
             problems,
             repositories: None,
+            keys: BTreeMap::new(),
             silent: Vec::new(),
             clocks: Vec::new(),
             links_down: BTreeSet::new(),

@@ -11,6 +11,7 @@ use crate::cluster::Cluster;
 use crate::error::{Result, fail};
 use crate::event::Events;
 use crate::image::Format;
+use crate::keys::{self, Keying};
 use crate::label::{self, Labels};
 use crate::sector;
 use crate::session::{Session, expect_snapshot};
@@ -33,6 +34,7 @@ pub struct VolumeOptions {
     pub(crate) size_bytes: Option<u64>,
     pub(crate) format: Option<Format>,
     pub(crate) labels: Labels,
+    pub(crate) keying: Keying,
 }
 
 impl VolumeOptions {
@@ -55,6 +57,18 @@ impl VolumeOptions {
     /// image, and otherwise 512.
     pub fn sector_bytes(self, bytes: impl Into<Option<u32>>) -> Self {
         Self { sector_bytes: bytes.into(), ..self }
+    }
+
+    /// Whether the volume is encrypted. The default is [that of the pool](Cluster::encrypt_by_default), but a copy of an encrypted snapshot
+    /// is encrypted too. A clone is always like its snapshot, and is refused if that is not what was asked for.
+    pub fn encrypted(self, is_encrypted: impl Into<Option<bool>>) -> Self {
+        self.keying(
+            is_encrypted.into().map_or(Keying::Usual, |is_on| if is_on { Keying::New } else { Keying::None }),
+        )
+    }
+
+    pub(crate) fn keying(self, keying: impl Into<Keying>) -> Self {
+        Self { keying: keying.into(), ..self }
     }
 
     /// The volume has these labels from its first instant.
@@ -118,8 +132,8 @@ pub(crate) async fn create(
     source: impl FnOnce(Layout) -> Source,
     options: &VolumeOptions,
 ) -> anyhow::Result<VolumeInfo> {
-    let pool = session.pool_toml().await?;
-    let source = source(options.layout.unwrap_or_default());
+    let (opened, source) = (keys::open_pool(session).await?, source(options.layout.unwrap_or_default()));
+    let pool = &opened.toml;
     let layout =
         if matches!(source, Source::Thin | Source::ImportThin) { Layout::Thin } else { Layout::InPlace };
     pool::check_size(pool.shared, size_bytes)?;
@@ -135,8 +149,16 @@ pub(crate) async fn create(
         // A hidden volume ends with this session. The server learns of a killed process at once only if the agent watches it.
         session.attach_config().await?;
     }
+    let mut own = sector::label_for(options.sector_bytes, size_bytes)?;
+    match source {
+        // The server gives a clone the key of its parent.
+        Source::Scratch { .. } => {}
+        Source::Adopt { .. } if options.keying.encrypts(&opened).await? => {
+            fail!(Invalid, "an adopted origin cannot be encrypted; copy it with --from, or add --no-encrypt")
+        }
+        _ => own.extend(Box::pin(options.keying.label(session, &opened, size_bytes)).await?),
+    }
     let creation = Creation::Volume { name: name.clone(), size_bytes, chunk, source };
-    let own = sector::label_for(options.sector_bytes, size_bytes)?;
     let request = label::request_with(creation, &options.labels, own)?;
     session.request_volume(request).await
 }
@@ -148,10 +170,22 @@ async fn clone(
     options: &VolumeOptions,
 ) -> anyhow::Result<VolumeInfo> {
     let (parent, source) = (&snapshot.volume, Source::Clone { of: snapshot.clone() });
-    let was_in_place = session.volume(parent).await?.head == Head::Pool;
-    let size_bytes = options.size_bytes.unwrap_or(0);
+    let (of, opened) = (session.volume(parent).await?, keys::open_pool(session).await?);
+    let (was_in_place, size_bytes) = (of.head == Head::Pool, options.size_bytes.unwrap_or(0));
     if size_bytes > 0 {
-        pool::check_size(session.pool_toml().await?.shared, size_bytes)?;
+        pool::check_size(opened.toml.shared, size_bytes)?;
+    }
+    match (keys::label_of(session, of.id).await?, &options.keying) {
+        (Some(_), Keying::None) => fail!(
+            Invalid,
+            "{parent} is encrypted, and so are its clones; copy it with csnap volume create --from"
+        ),
+        (Some(_), _) => keys::check_size(size_bytes)?,
+        (None, keying) if keying.encrypts(&opened).await? => fail!(
+            Invalid,
+            "{name} is to be encrypted, but a clone of {parent} cannot be; run csnap volume encrypt {parent} first, make a full copy, or add --no-encrypt"
+        ),
+        (None, _) => {}
     }
     // The server ignores this chunk size, and takes the snapshot's.
     let creation = Creation::Volume { name: name.clone(), size_bytes, chunk: ChunkSize::THIN, source };

@@ -9,7 +9,7 @@ use csnap_proto::Target;
 
 use crate::cluster::Cluster;
 use crate::error::{Result, fail};
-use crate::{copy, instance};
+use crate::{copy, instance, keys};
 
 /// An open volume or snapshot. Requests may have any alignment, and any number can run at once.
 ///
@@ -29,13 +29,12 @@ impl Cluster {
     /// ```
     pub async fn open(&self, target: &Target) -> Result<Disk> {
         let mut session = self.session().await?;
-        let config = async {
-            // Attaching would wait for a server without a time limit.
-            session.volume(&target.volume).await?;
-            session.attach_config_as(instance::of_disks()?).await
+        let opened = async {
+            let config = session.attach_config_as(instance::of_disks()?).await?;
+            Box::pin(keys::attach_unlocked(&mut session, &config, target)).await
         };
-        let config = config.await;
-        Ok(Disk(copy::attach(&session.finish(config).await?, target).await?))
+        let opened = opened.await;
+        session.finish(opened).await.map(Disk)
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod exporters;
 mod hosts;
+mod keys;
 mod limits;
 mod merging;
 mod mirrors;
@@ -143,7 +144,7 @@ type Finding = (Severity, String, Cure);
 
 type Check = fn(&Observation) -> Vec<Finding>;
 
-const CHECKS: [(&str, Check); 23] = [
+const CHECKS: [(&str, Check); 24] = [
     // First, because an expired certificate is the cause of whatever else is down.
     ("certificates", hosts::certificates),
     ("links", hosts::links),
@@ -168,6 +169,7 @@ const CHECKS: [(&str, Check); 23] = [
     ("limits", limits::limits),
     ("unfinished", unfinished),
     ("mirrors", mirrors::mirrors),
+    ("keys", keys::keys),
 ];
 
 impl Cluster {

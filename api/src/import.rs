@@ -24,6 +24,7 @@ use crate::create::{VolumeOptions, create, warn_if_unaligned};
 use crate::error::{Result, fail};
 use crate::event::Progress;
 use crate::image::{self, Batch, Content, Format, Raw};
+use crate::keys::{self, Keying, attach_unlocked};
 use crate::resize::resize_detached;
 use crate::session::{Session, expect_snapshot, live};
 use crate::volume::{Layout, Volume};
@@ -94,7 +95,13 @@ impl Cluster {
         let mut session = self.session().await?;
         let imported = async {
             let sector_bytes = options.sector_bytes.or(sector::of(&mut session, target).await?);
-            let options = options.clone().sector_bytes(sector_bytes.unwrap_or(SECTOR_BYTES_DEFAULT));
+            let mut options = options.clone().sector_bytes(sector_bytes.unwrap_or(SECTOR_BYTES_DEFAULT));
+            let source = session.volume(&target.volume).await?.id;
+            if matches!(options.keying, Keying::Usual)
+                && keys::label_of(&mut session, source).await?.is_some()
+            {
+                options.keying = Keying::New;
+            }
             let mut import = Import::begin(&mut session, name, &options).await?;
             let copied = import.copy_snapshot(target).await;
             import.publish(copied).await
@@ -112,7 +119,14 @@ impl Cluster {
     ) -> Result<VolumeInfo> {
         let mut session = self.session().await?;
         let imported = async {
-            let mut import = Import::begin(&mut session, name, options).await?;
+            let options = match keys::of_image(path).with_context(|| path.display().to_string())? {
+                Some(_) if matches!(options.keying, Keying::None) => {
+                    fail!(Invalid, "{} is encrypted, and stays so", path.display())
+                }
+                Some(key) => options.clone().keying(Some(key)).format(Format::Raw),
+                None => options.clone(),
+            };
+            let mut import = Import::begin(&mut session, name, &options).await?;
             let copied = import.copy_image(file, path).await.with_context(|| path.display().to_string());
             import.publish(copied).await
         };
@@ -131,6 +145,7 @@ struct Import<'a> {
     options: &'a VolumeOptions,
     /// The sector size that the record of an image backup states.
     recorded_sector_bytes: Option<u32>,
+    is_encrypted: bool,
 }
 
 impl<'a> Import<'a> {
@@ -145,6 +160,7 @@ impl<'a> Import<'a> {
         }
         Ok(Self {
             config: session.attach_config().await?,
+            is_encrypted: options.keying.encrypts(&keys::open_pool(session).await?).await?,
             session,
             name,
             options,
@@ -164,7 +180,7 @@ impl<'a> Import<'a> {
         if self.options.sector_bytes.is_some() {
             return Ok(());
         }
-        let volume = attach(&self.config, &live(self.name)).await?;
+        let volume = attach_unlocked(self.session, &self.config, &live(self.name)).await?;
         let (id, size_bytes) = (volume.geometry().volume, volume.size_bytes());
         let start = volume.read(0, sector::DETECT_BYTES.min(size_bytes.try_into()?)).await;
         let start = release(&volume, start.map_err(Into::into)).await?;
@@ -181,7 +197,7 @@ impl<'a> Import<'a> {
 
     async fn copy_snapshot(&mut self, target: &Target) -> anyhow::Result<()> {
         // Opened first, because another snapshot may get its name.
-        let from = attach(&self.config, target).await?;
+        let from = attach_unlocked(self.session, &self.config, target).await?;
         let (length, events) = (from.geometry().size_bytes, self.session.events.clone());
         let copied = async {
             let data = sparse::data_from(self.session, &from, 0).await?;
@@ -262,7 +278,7 @@ impl<'a> Import<'a> {
             let Some(Batch { end, .. }) = pending else { break };
             let size_bytes = self.size_for(end)?;
             resize_detached(self.session, &self.config, self.name, size_bytes).await?;
-            volume = attach(&self.config, &live(self.name)).await?;
+            volume = self.attach().await?;
         }
         reader.await?
     }
@@ -274,7 +290,8 @@ impl<'a> Import<'a> {
             ),
             size_bytes => Ok(size_bytes.unwrap_or_else(|| {
                 let sector_bytes = self.options.sector_bytes.filter(|bytes| *bytes > SECTOR_BYTES_DEFAULT);
-                pool::size_for(self.config.shared, length).next_multiple_of(sector_bytes.map_or(1, u64::from))
+                pool::size_for(self.config.shared || self.is_encrypted, length)
+                    .next_multiple_of(sector_bytes.map_or(1, u64::from))
             })),
         }
     }
@@ -283,7 +300,15 @@ impl<'a> Import<'a> {
     async fn create_hidden(&mut self, length: u64) -> anyhow::Result<Arc<Attached>> {
         let size_bytes = self.size_for(length)?;
         create(self.session, self.name, size_bytes, hidden, self.options).await?;
-        attach(&self.config, &live(self.name)).await
+        self.attach().await
+    }
+
+    /// A salvaged image has ciphertext already.
+    async fn attach(&mut self) -> anyhow::Result<Arc<Attached>> {
+        match self.options.keying {
+            Keying::Same(_) => attach(&self.config, &live(self.name)).await,
+            _ => attach_unlocked(self.session, &self.config, &live(self.name)).await,
+        }
     }
 }
 

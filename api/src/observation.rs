@@ -8,7 +8,7 @@ use csnap_admin::agents::{self, AgentSocket};
 use csnap_admin::exporters::exporter_stats;
 use csnap_admin::file_system::FileSystem;
 use csnap_admin::hosts::Hosts;
-use csnap_admin::installed::{Installed, command_for};
+use csnap_admin::installed::{HostSummary, Installed, command_for};
 use csnap_admin::stores::Stores;
 use csnap_admin::{PoolName, devices, group, lockds};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +18,7 @@ use std::time::{Duration, SystemTime};
 use csnap_control::exporter::{ExportId, ExporterStats, Stall, longest_waits, relabel, stalls};
 use csnap_control::lockd::Lockds;
 use csnap_control::node::NodeConfig;
+use csnap_keys::{Home, KeyId};
 use csnap_proto::message::local::{AgentDetails, ExporterTrouble, FromAgent, ToAgent};
 use csnap_proto::message::merge::Backlog;
 use csnap_proto::message::policy::Marked;
@@ -48,6 +49,31 @@ pub struct Site {
     dir: PathBuf,
 }
 
+#[derive(Default)]
+pub(crate) struct Keys {
+    /// The master keys that the pool's guests need, each with its volumes.
+    pub(crate) needed: BTreeMap<KeyId, Vec<Name>>,
+    /// The ids of the keys that each running server has.
+    pub(crate) of_hosts: BTreeMap<String, BTreeSet<String>>,
+    pub(crate) is_changing: bool,
+}
+
+impl Keys {
+    /// A user who may not read this host's keys learns only what the host daemon says.
+    fn of(dir: &Path) -> Self {
+        let (keyring, summary) = (Home::of(dir).load().ok(), HostSummary::read(dir));
+        let own = keyring
+            .iter()
+            .map(|it| ("this host".to_owned(), it.keys().map(|(_, key)| key.id().to_string()).collect()));
+        let of_hosts = summary.map_or_else(|| own.collect(), |summary| summary.keys);
+        Self {
+            needed: BTreeMap::new(),
+            of_hosts,
+            is_changing: keyring.as_ref().is_some_and(crate::keys::has_unfinished_change),
+        }
+    }
+}
+
 /// Whoever did not answer is left out.
 pub struct Observation {
     /// Its volumes have their used space.
@@ -56,6 +82,7 @@ pub struct Observation {
     pub local: Vec<LocalNode>,
     pub schedules: Vec<Schedule>,
     pub mirrors: Vec<crate::Mirror>,
+    pub(crate) keys: Keys,
     pub(crate) marked: Vec<Marked>,
     pub(crate) merge_backlog: BTreeMap<String, Backlog>,
     /// This host's certificates, with their expiry in seconds since 1970.
@@ -166,6 +193,7 @@ impl Site {
             local,
             schedules: Vec::new(),
             mirrors: Vec::new(),
+            keys: Keys::of(&self.dir),
             marked: Vec::new(),
             merge_backlog: BTreeMap::new(),
             certificates,
@@ -198,6 +226,9 @@ impl Observation {
         self.relabel_exports(&mut session).await?;
         self.merge_backlog = crate::merging::backlog(&mut session).await?;
         self.mirrors = crate::mirror::list(&mut session).await?;
+        self.keys.needed =
+            crate::keys::needed(&session, self.status.volumes.as_deref().unwrap_or_default(), &self.mirrors)
+                .await?;
         session.close().await;
         Ok(())
     }

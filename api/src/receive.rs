@@ -20,6 +20,7 @@ use crate::copy::PIECES_AT_ONCE;
 use crate::create::VolumeOptions;
 use crate::error::{Code, Result, code_of, fail, unless_missing};
 use crate::event::Progress;
+use crate::keys::{self, Keying};
 use crate::session::Session;
 use crate::staging::increment::{self, RECEIVING};
 use crate::staging::{Draft, Incoming, Room, Shape, Writer};
@@ -188,11 +189,16 @@ async fn receive_new(
     let options = VolumeOptions::new().layout(layout.unwrap_or_default()).chunk_bytes(header.chunk.bytes());
     let shape = Shape {
         size_bytes: header.size_bytes,
-        options: options.sector_bytes(header.sector_bytes),
+        options: options.sector_bytes(header.sector_bytes).keying(header.key.as_deref().cloned()),
         parent: None,
     };
     if unless_missing(session.volume(name).await, true)?.is_some() {
         fail!(Exists, "volume {name} exists; choose another name, or delete it first");
+    }
+    if header.key.is_none() && Keying::Usual.encrypts(&keys::open_pool(session).await?).await? {
+        session.events.notice(&format!(
+            "warning: the stream is not encrypted, so {name} is not either; see csnap volume encrypt"
+        ));
     }
     let mut draft = if *resumable {
         let mut draft =

@@ -1,4 +1,4 @@
-//! Moves a detached volume to another pool.
+//! Moves a detached volume to another pool, or encrypts it by a move within its pool.
 //!
 //! The snapshots are copied one by one into a [`Draft`] with a *transit name*, each against its own parent, and the live content follows
 //! as a *marker* snapshot. Meanwhile the source stays usable. It then gets the transit name too, so that nobody can attach it, and is
@@ -53,8 +53,16 @@ impl Known {
     }
 
     fn find_in<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
-        all.iter().find(|other| other.1 == self.1 && other.name() == self.name())
+        let is_same =
+            |other: RequestToken| [other, encrypted(other)].contains(&self.1) || other == encrypted(self.1);
+        all.iter().find(|other| other.name() == self.name() && is_same(other.1))
     }
+}
+
+/// The token of a snapshot after its volume was encrypted. Streams and mirrors must not take the one for the other.
+fn encrypted(token: RequestToken) -> RequestToken {
+    let hash = blake3::derive_key("csnap encrypted snapshot", &token.0);
+    RequestToken(std::array::from_fn(|at| hash[at]))
 }
 
 /// A schedule may prune a snapshot at any time after it was listed.
@@ -88,6 +96,8 @@ struct Move<'a> {
     to: &'a Cluster,
     name: &'a Name,
     transit: Name,
+    /// The name of the copy. It is the transit name too, unless the volume stays in its pool.
+    arrival: Name,
 }
 
 impl Cluster {
@@ -101,11 +111,14 @@ impl Cluster {
         if self.dir() == to.dir() {
             fail!(Invalid, "{name} is in the pool {} already", to.pool_name());
         }
-        // With the pool in it, a move in the other direction cannot take the incomplete copy for the source.
-        let hash = blake3::hash(format!("{}/{name}", self.pool_name()).as_bytes()).to_hex();
-        let transit = Name::new(format!("{TRANSIT_PREFIX}{}", &hash[..16]))?;
-        Box::pin(Move { from: self, to, name, transit }.run()).await?;
+        Box::pin(Move::new(self, to, name)?.run()).await?;
         to.volume(name).await
+    }
+
+    /// Replaces a detached volume by an encrypted copy, in the way of [`Self::move_volume`]. The pool needs room for both.
+    pub async fn encrypt_volume(&self, name: &Name) -> Result<Volume> {
+        Box::pin(Move::new(self, self, name)?.run()).await?;
+        self.volume(name).await
     }
 
     /// Also csnap's own. A value of `None` removes the key.
@@ -180,9 +193,22 @@ impl Cluster {
     }
 }
 
-impl Move<'_> {
+impl<'a> Move<'a> {
+    fn new(from: &'a Cluster, to: &'a Cluster, name: &'a Name) -> anyhow::Result<Self> {
+        // With the pool in it, a move in the other direction cannot take the incomplete copy for the source.
+        let hash = blake3::hash(format!("{}/{name}", from.pool_name()).as_bytes()).to_hex();
+        let transit = Name::new(format!("{TRANSIT_PREFIX}{}", &hash[..16]))?;
+        let arrival =
+            if from.dir() == to.dir() { Name::new(format!("{transit}-encrypted"))? } else { transit.clone() };
+        Ok(Self { from, to, name, transit, arrival })
+    }
+
+    fn is_within_pool(&self) -> bool {
+        self.transit != self.arrival
+    }
+
     async fn run(&self) -> anyhow::Result<()> {
-        let Self { from, to, name, transit } = self;
+        let Self { from, to, name, transit, arrival } = self;
         from.discard(&self.replaced()).await?;
         if from.find_volume(transit).await?.is_some() {
             let (left, arrived) = (from.known_snapshots(transit).await?, to.known_snapshots(name).await?);
@@ -193,10 +219,11 @@ impl Move<'_> {
             let back = from.rename_volume_with(transit, name, Consent::Given).await;
             back.with_context(|| format!("an interrupted move has left {name} as {transit}"))?;
         }
-        match (from.find_volume(name).await?, to.find_volume(name).await?) {
+        let source = from.find_volume(name).await?.filter(|it| !(self.is_within_pool() && it.is_encrypted));
+        match (source, to.find_volume(name).await?.filter(|it| !self.is_within_pool() || it.is_encrypted)) {
             (None, Some(_)) => return self.finish().await,
-            (None, None) if to.find_volume(transit).await?.is_some() => {
-                to.discard(transit).await?;
+            (None, None) if to.find_volume(arrival).await?.is_some() => {
+                to.discard(arrival).await?;
                 fail!(
                     NotFound,
                     "volume {name} no longer exists, so its unfinished copy in the pool {} was deleted",
@@ -207,6 +234,11 @@ impl Move<'_> {
                 fail!(Exists, "the pool {} has a volume {name} too; rename one of them", to.pool_name())
             }
             _ => self.check_is_unused(name).await?,
+        }
+        if let Some(mirror) =
+            from.mirrors().await?.iter().find(|it| it.volumes.iter().any(|volume| volume.name == **name))
+        {
+            fail!(Busy, "{name} is in a mirror; first run csnap mirror remove {} {name}", mirror.name);
         }
         if let Some(backups) = from.schedule_of(name).await?.and_then(|schedule| schedule.options.backup) {
             to.repository_location(&backups.repository)
@@ -219,7 +251,7 @@ impl Move<'_> {
             Ok(()) => self.finish().await,
             // The copy must not keep the other pool full.
             Err(error) if code_of(&error) == Code::NoSpace && from.find_volume(name).await?.is_some() => {
-                to.discard(transit).await?;
+                to.discard(arrival).await?;
                 from.delete_markers(name).await?;
                 Err(error.context(format!("{name} was not moved to the pool {}", to.pool_name())))
             }
@@ -270,12 +302,12 @@ impl Move<'_> {
 
     /// Gives the copy the source's properties. Returns false if the source has changed since it was copied.
     async fn prepare_switch(&self) -> anyhow::Result<bool> {
-        let Self { from, to, transit, .. } = self;
+        let Self { from, to, transit, arrival, .. } = self;
         self.check_is_unused(transit).await?;
         // An interrupted call may have given the copy a schedule that the source no longer has.
-        to.remove_schedule(&Scope::Volumes(vec![transit.clone()]), true, Consent::Given).await?;
+        to.remove_schedule(&Scope::Volumes(vec![arrival.clone()]), true, Consent::Given).await?;
         let scheduled = from.scheduled_snapshots(transit).await?;
-        let (all, mut copied) = (from.known_snapshots(transit).await?, to.known_snapshots(transit).await?);
+        let (all, mut copied) = (from.known_snapshots(transit).await?, to.known_snapshots(arrival).await?);
         let Some(marker) = all.last().filter(|_| all.iter().all(|it| it.find_in(&copied).is_some())) else {
             return Ok(false);
         };
@@ -288,7 +320,7 @@ impl Move<'_> {
         to.delete_known(copied).await?;
         for Known(snapshot, _) in all.iter().filter(|it| !it.is_marker()) {
             if let Some(details) = if_present(from.snapshot_details(&snapshot.target).await)? {
-                to.set_snapshot_priority(&snapshot.target, details.priority).await?;
+                to.set_snapshot_priority(&self.in_copy(&snapshot.target), details.priority).await?;
             }
             let pruned = (RESTORED.to_owned(), scheduled.contains(&snapshot.target).then(String::new));
             self.copy_labels(&snapshot.target, &snapshot.labels, Some(pruned)).await?;
@@ -297,7 +329,7 @@ impl Move<'_> {
     }
 
     async fn copy_policies(&self) -> anyhow::Result<()> {
-        let Self { from, to, name, transit } = self;
+        let Self { from, to, name, transit, arrival } = self;
         let volume = from.volume_with_usage(transit).await?;
         let mut labels = volume.labels.clone();
         labels.entry(FIRST_ID.to_owned()).or_insert_with(|| volume.id.clone());
@@ -306,16 +338,16 @@ impl Move<'_> {
         self.copy_labels(&live(transit), &labels, Some(session.finish(origins).await?)).await?;
         let (iops, bytes) =
             volume.limits.map_or((None, None), |limits| (limits.iops, limits.bytes_per_second));
-        to.limit(transit, iops.or(Some(0)), bytes.or(Some(0))).await?;
+        to.limit(arrival, iops.or(Some(0)), bytes.or(Some(0))).await?;
         for (target, owners) in from.holds().await?.into_iter().filter(|(held, _)| held.volume == *transit) {
             for owner in owners {
-                to.hold_as(std::slice::from_ref(&target), &owner).await?;
+                to.hold_as(&[self.in_copy(&target)], &owner).await?;
             }
         }
         if let Some(schedule) = from.schedule_of(transit).await? {
             // The copy gets the rule that the volume has, so it loses nothing that the volume would keep.
             let settings = (schedule.rule, schedule.options.clone());
-            to.replace_schedule(&Scope::Volumes(vec![transit.clone()]), settings, Consent::Given).await?;
+            to.replace_schedule(&Scope::Volumes(vec![arrival.clone()]), settings, Consent::Given).await?;
             if schedule.volumes.len() > 1 {
                 from.events.notice(&format!(
                     "{name} keeps its schedule, but is no longer snapshotted at one instant with the others"
@@ -342,7 +374,11 @@ impl Move<'_> {
         let portable = labels.iter().filter(|(key, _)| is_portable(key));
         let mut changes = Vec::from_iter(portable.map(|(key, value)| (key.clone(), Some(value.clone()))));
         changes.extend(also);
-        self.to.set_labels(target, changes).await
+        self.to.set_labels(&self.in_copy(target), changes).await
+    }
+
+    fn in_copy(&self, of_source: &Target) -> Target {
+        Target { volume: self.arrival.clone(), ..of_source.clone() }
     }
 
     /// The source's name while it is being deleted. That takes several steps, and the first deletes its marker.

@@ -72,6 +72,9 @@ async fn resize(
     };
     pool::check_size(config.shared, size_bytes)?;
     sector::check_size(sector::of_object(session, (volume.id, None)).await?, size_bytes)?;
+    if crate::keys::label_of(session, volume.id).await?.is_some() {
+        crate::keys::check_size(size_bytes)?;
+    }
     let cut = volume.size_bytes.checked_sub(size_bytes).filter(|bytes| *bytes > 0);
     consent.check(Vec::from_iter(cut.map(|bytes| Loss::Bytes { volume: name.clone(), bytes })))?;
     if cut.is_none() {

@@ -117,6 +117,7 @@ async fn send(
         chunk: geometry.chunk,
         created: Some(info.created),
         sector_bytes: sector::of_object(session, (info.volume, Some(info.epoch))).await?,
+        key: crate::keys::of(session, info.volume).await?.map(Box::new),
     };
     let ranges = match older {
         Some(_) => changed.ranges,
@@ -134,7 +135,7 @@ async fn send(
 }
 
 fn write(to: Box<dyn Write + Send>, mut queue: mpsc::Receiver<Item>) -> std::io::Result<()> {
-    let mut writer = Writer::new(to)?;
+    let mut writer = Writer::new(to);
     while let Some(item) = queue.blocking_recv() {
         writer.put(&item)?;
     }

@@ -10,6 +10,7 @@ use std::io::{self, Read, Write};
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
+use csnap_keys::VolumeKey;
 use csnap_proto::{ChunkSize, Name, RequestToken, WallMillis};
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +19,9 @@ use crate::error::fail;
 
 const MAGIC: [u8; 8] = *b"csnapsnd";
 
+/// Only the stream of an encrypted volume has the second, so that no older release takes its ciphertext for data.
 const VERSION: u32 = 1;
+const VERSION_WITH_KEY: u32 = 2;
 
 /// The longest item: a piece and its description.
 #[expect(clippy::cast_possible_truncation, reason = "a piece is small")]
@@ -44,6 +47,9 @@ pub(crate) struct Header {
     /// The logical sector size, unless it is the default. It follows `created` in that content.
     #[serde(skip)]
     pub(crate) sector_bytes: Option<u32>,
+    /// The key of the ciphertext that follows. Its text ends that content, after a sector size of 0 if that is the default.
+    #[serde(skip)]
+    pub(crate) key: Option<Box<VolumeKey>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,17 +91,19 @@ pub(crate) struct Writer<W> {
 }
 
 impl<W: Write> Writer<W> {
-    pub(crate) fn new(mut to: W) -> io::Result<Self> {
-        to.write_all(&MAGIC)?;
-        to.write_all(&VERSION.to_le_bytes())?;
-        Ok(Self { to, hash: [0; 32] })
+    pub(crate) fn new(to: W) -> Self {
+        Self { to, hash: [0; 32] }
     }
 
+    /// The header is the first item.
     pub(crate) fn put(&mut self, item: &Item) -> io::Result<()> {
         let mut body = postcard::to_stdvec(&item.what).map_err(io::Error::other)?;
-        if let What::Header(Header { created: Some(created), sector_bytes, .. }) = item.what {
-            body.extend_from_slice(&created.0.to_le_bytes());
-            body.extend(sector_bytes.into_iter().flat_map(u32::to_le_bytes));
+        if let What::Header(Header { created, sector_bytes, key, .. }) = &item.what {
+            self.to.write_all(&MAGIC)?;
+            self.to.write_all(&if key.is_some() { VERSION_WITH_KEY } else { VERSION }.to_le_bytes())?;
+            body.extend(created.iter().flat_map(|it| it.0.to_le_bytes()));
+            body.extend(sector_bytes.or(key.as_ref().and(Some(0))).into_iter().flat_map(u32::to_le_bytes));
+            body.extend(key.iter().flat_map(|key| key.to_string().into_bytes()));
         }
         body.extend_from_slice(&item.content);
         let length = u32::try_from(body.len()).map_err(io::Error::other)?;
@@ -121,8 +129,8 @@ impl<R: Read> Reader<R> {
         }
         from.read_exact(&mut version).context("the input is too short")?;
         let version = u32::from_le_bytes(version);
-        if version != VERSION {
-            bail!("the format version is {version}, but this csnap reads version {VERSION}");
+        if ![VERSION, VERSION_WITH_KEY].contains(&version) {
+            bail!("the format version is {version}, but this csnap reads up to version {VERSION_WITH_KEY}");
         }
         Ok(Self { from, hash: [0; 32] })
     }
@@ -146,8 +154,15 @@ impl<R: Read> Reader<R> {
         let (mut what, content) = postcard::take_from_bytes(&body).context("the input is damaged")?;
         if let What::Header(header) = &mut what {
             header.created = content.first_chunk().map(|millis| WallMillis(u64::from_le_bytes(*millis)));
-            header.sector_bytes =
-                content.get(8..).and_then(<[u8]>::first_chunk).copied().map(u32::from_le_bytes);
+            header.sector_bytes = content
+                .get(8..)
+                .and_then(<[u8]>::first_chunk)
+                .copied()
+                .map(u32::from_le_bytes)
+                .filter(|bytes| *bytes > 0);
+            let key = content.get(12..).filter(|text| !text.is_empty()).map(String::from_utf8_lossy);
+            header.key =
+                key.map(|text| text.parse().map(Box::new)).transpose().map_err(crate::keys::coded)?;
             return Ok(what.into());
         }
         Ok(Item { what, content: body.slice_ref(content) })
@@ -180,6 +195,7 @@ mod tests {
             chunk: ChunkSize::MIN,
             created: Some(WallMillis(7)),
             sector_bytes: Some(4096),
+            key: None,
         };
         let data = Item { what: What::Data { offset: 4096 }, content: vec![7; 4096].into() };
         vec![
@@ -192,7 +208,7 @@ mod tests {
 
     fn written() -> Vec<u8> {
         let mut bytes = Vec::new();
-        let mut writer = Writer::new(&mut bytes).expect("memory");
+        let mut writer = Writer::new(&mut bytes);
         items().iter().for_each(|item| writer.put(item).expect("memory"));
         bytes
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use csnap_admin::text::system_time;
-use csnap_proto::message::label::{SECTOR_BYTES_DEFAULT, sector_bytes};
+use csnap_proto::message::label::{KEY, SECTOR_BYTES_DEFAULT, sector_bytes};
 use csnap_proto::message::operate::{self, OperatorReply, OperatorRequest, VolumeInfo};
 use csnap_proto::message::policy::{Limit, PolicyReply, PolicyRequest, Usage};
 use csnap_proto::message::volume::Head;
@@ -58,6 +58,8 @@ pub struct Volume {
     pub chunk_bytes: u64,
     /// The logical sector size that a guest must use: 512 or 4096.
     pub sector_bytes: u32,
+    /// Whether its data is stored encrypted.
+    pub is_encrypted: bool,
     /// The snapshot that a clone depends on.
     pub clone_of: Option<Target>,
     /// The path of an [adopted](crate::Source::Origin) file or device.
@@ -98,6 +100,7 @@ impl Volume {
             size_bytes: info.size_bytes,
             layout,
             chunk_bytes: info.chunk.bytes(),
+            is_encrypted: labels.contains_key(KEY),
             sector_bytes: sector_bytes(&labels).unwrap_or(SECTOR_BYTES_DEFAULT),
             clone_of,
             origin: info.head.adopted_path().map(str::to_owned),

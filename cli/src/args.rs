@@ -8,6 +8,7 @@ pub(crate) mod consent;
 mod daemon;
 pub(crate) mod groups;
 pub(crate) mod guest;
+pub(crate) mod key;
 pub(crate) mod kv;
 pub(crate) mod label;
 pub(crate) mod lock;
@@ -196,7 +197,12 @@ pub(crate) enum Command {
         if_not_exists: bool,
         #[command(flatten)]
         labels: label::NewLabels,
+        #[command(flatten)]
+        encryption: key::Encryption,
     },
+    /// Create and change the master key of encrypted volumes.
+    #[command(subcommand)]
+    Key(key::Key),
     /// Show how much space volumes and their snapshots use, largest first.
     Du {
         /// Show only this volume.

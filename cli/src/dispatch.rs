@@ -15,8 +15,8 @@ use tokio::time::sleep;
 use crate::args::repo::BackupUse;
 use crate::args::{self, Command, Config, LockdUse, ServerUse};
 use crate::commands::{
-    attach, cert, check, cluster, config, du, guest, health, history, lockd, lockspace, manual, mirror, node,
-    notify, pool, repo, salvage, schedule, snapshot, status, top, transfer, trash, volume, web,
+    attach, cert, check, cluster, config, du, guest, health, history, key, lockd, lockspace, manual, mirror,
+    node, notify, pool, repo, salvage, schedule, snapshot, status, top, transfer, trash, volume, web,
 };
 use crate::monitor::metrics;
 use crate::{daemon, output, stores};
@@ -46,6 +46,7 @@ pub(crate) fn run(dir: &Path, json: bool, command: Command) -> anyhow::Result<Ex
         | Command::Report { .. }
         | Command::Status { .. }
         | Command::Store(_)
+        | Command::Key(args::key::Key::Add { .. } | args::key::Key::Seal | args::key::Key::Export { .. })
         | Command::Repo(_) => block_on(dispatch(cluster, json, command))?,
         _ => block_on(explained(dir, dispatch(cluster, json, command)))
             .map_err(|error| name_other_pools(cluster, error))?,
@@ -116,8 +117,9 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
         Command::Snapshot(command) => snapshot::run(cluster, json, command).await,
         Command::Schedule(command) => schedule::run(cluster, json, command).await,
         Command::Trash(command) => trash::run(cluster, json, command).await,
-        Command::Clone { source, name, if_not_exists, labels } => {
-            volume::clone(cluster, json, &source, &name, if_not_exists, &labels.to_map()).await
+        Command::Clone { source, name, if_not_exists, labels, encryption } => {
+            volume::clone(cluster, json, &source, &name, if_not_exists, &labels.to_map(), encryption.wanted())
+                .await
         }
         Command::Du { volume, why } => du::run(cluster, json, volume, why).await,
         Command::Scrub { volume } => snapshot::verify(json, cluster.scrub(volume.as_ref()).await?).await,
@@ -139,11 +141,19 @@ async fn dispatch(cluster: &Cluster, json: bool, command: Command) -> anyhow::Re
                 transfer::backup(cluster, json, snapshot, file, &options).await
             }
             BackupUse::Repository(snapshots, name) => {
-                Box::pin(repo::backup(cluster, json, &snapshots, name, backup.rate.filter(|rate| *rate > 0)))
-                    .await
+                Box::pin(repo::backup(
+                    cluster,
+                    json,
+                    &snapshots,
+                    name,
+                    backup.rate.filter(|rate| *rate > 0),
+                    args::consent::of(backup.force, backup.dry_run),
+                ))
+                .await
             }
         },
         Command::Restore(restore) => Box::pin(repo::restore(cluster, json, restore)).await,
+        Command::Key(command) => Box::pin(key::run(cluster, json, command)).await,
         Command::Mirror(command) => Box::pin(mirror::run(cluster, json, command)).await,
         Command::Repo(command) => Box::pin(repo::run(cluster, json, command)).await,
         Command::Send { what, rate, resume, keep_base } => {

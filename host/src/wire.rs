@@ -100,6 +100,8 @@ pub(crate) enum Request {
     Room(PoolName),
     /// The sender's receivers and incidents. → The host's, after it has merged the two.
     MergeNotifications(Box<Notifications>),
+    /// The sender's master keys. → The host's, after it has merged the two.
+    MergeKeys(csnap_keys::Keyring),
     /// Sends news from the host to this receiver.
     Deliver(Name, News),
     /// Runs a command that only looks. → Its [`Captured`](crate::machine::viewer::Captured) output.
@@ -147,6 +149,8 @@ pub(crate) struct Report {
     /// The pairs of hosts that it relays between.
     pub(crate) links_down: BTreeSet<[Name; 2]>,
     pub(crate) repositories: Option<BTreeMap<Name, RepositorySummary>>,
+    /// `None` for a witness.
+    pub(crate) keys: Option<csnap_keys::Summary>,
     /// The hash of its receivers and incidents.
     pub(crate) notifications: Option<String>,
     /// Its last check of the health. It checks only while there are receivers.

@@ -81,6 +81,9 @@ pub struct VolumeEntry {
     /// Stored behind the catalogue, where those of older releases end.
     #[serde(skip)]
     pub merged: MergedGroups,
+    /// The label of its key, if it is encrypted. Stored behind those.
+    #[serde(skip)]
+    pub(crate) key: Option<String>,
 }
 
 /// The epochs of groups in which layers were merged, each with the number of a round.
@@ -91,15 +94,18 @@ pub const IN_FLUX: u64 = u64::MAX;
 
 impl Catalogue {
     pub fn encode(&self) -> Vec<u8> {
-        encode(&(self, Vec::from_iter(self.volumes.iter().map(|volume| &volume.merged))))
+        let (merged, keys): (Vec<_>, Vec<_>) =
+            self.volumes.iter().map(|volume| (&volume.merged, &volume.key)).unzip();
+        encode(&(self, merged, keys))
     }
 
     async fn read<S: Storage>(storage: &S, name: &str) -> Option<Self> {
         let bytes = sidefile::read(storage, &path(name), FILE_BYTES_MAX).await.ok()??;
-        let Some((mut catalogue, merged)) = decode::<(Self, Vec<MergedGroups>)>(&bytes) else {
-            return decode(&bytes);
-        };
+        let (mut catalogue, merged, keys) = decode::<(Self, Vec<MergedGroups>, Vec<Option<String>>)>(&bytes)
+            .or_else(|| decode(&bytes).map(|(catalogue, merged)| (catalogue, merged, Vec::new())))
+            .or_else(|| Some((decode(&bytes)?, Vec::new(), Vec::new())))?;
         catalogue.volumes.iter_mut().zip(merged).for_each(|(volume, merged)| volume.merged = merged);
+        catalogue.volumes.iter_mut().zip(keys).for_each(|(volume, key)| volume.key = key);
         Some(catalogue)
     }
 }

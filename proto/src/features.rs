@@ -46,6 +46,8 @@ pub enum Feature {
     Notes = 13,
     /// The journal may hold mirrors, and servers keep guests off their copies.
     Mirrors = 14,
+    /// Volumes may be encrypted. Clones inherit the label of their key, and exporters honour it.
+    Encryption = 15,
 }
 
 impl Feature {

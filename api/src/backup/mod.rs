@@ -34,7 +34,7 @@ pub(crate) use self::file::{has_byte_locks, hold};
 use self::redo::Redo;
 use crate::cluster::Cluster;
 use crate::consent::{Consent, Loss};
-use crate::copy::{attach, for_each_piece, release, total};
+use crate::copy::{for_each_piece, release, total};
 use crate::draft::{Draft, publish_new};
 use crate::error::{Result, unless_missing};
 use crate::session::{Session, expect_snapshot};
@@ -130,7 +130,7 @@ async fn backup(
     let is_inside = is_directory(&config.pool) && path.starts_with(config.pool.canonicalize()?);
     ensure!(!is_inside, "{} belongs to the pool; choose another file", file.display());
     // An open snapshot cannot be deleted.
-    let snapshot = attach(&config, target).await?;
+    let snapshot = Box::pin(crate::keys::attach_unlocked(session, &config, target)).await?;
     let copied = async {
         let id = diff::token_of_open(session, &snapshot).await?.to_string();
         let kept =
@@ -171,9 +171,16 @@ impl Job<'_> {
             self.blocking(file, redo::resume).await?;
         }
         let found = Record::replaceable(&self.path)?;
-        match self.why_foreign(existing.as_ref(), &found).await? {
-            Some(why) => self.consent.check(vec![Loss::File { path: self.path.clone() }]).context(why)?,
-            None => self.consent.check(Vec::new())?,
+        let why_foreign = self.why_foreign(existing.as_ref(), &found).await?;
+        let mut losses = Vec::from_iter(why_foreign.as_ref().map(|_| Loss::File { path: self.path.clone() }));
+        let is_known = why_foreign.is_none() && existing.is_some() && matches!(found, Found::Record(_));
+        if !is_known && crate::keys::label_of(self.session, self.snapshot.geometry().volume).await?.is_some()
+        {
+            losses.push(Loss::Encryption { volume: self.snapshot.target().volume.clone() });
+        }
+        match why_foreign {
+            Some(why) => self.consent.check(losses).context(why)?,
+            None => self.consent.check(losses)?,
         }
         self.remove_record_of_script()?;
         let Some(mut file) = existing else {

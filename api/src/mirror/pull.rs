@@ -20,6 +20,7 @@ use super::transfer::{Paused, Transfers};
 use crate::cluster::Cluster;
 use crate::delete::DeleteOptions;
 use crate::error::one_line;
+use crate::keys;
 use crate::repo::runner::is_fenced;
 use crate::session::Session;
 use crate::staging::Room;
@@ -161,7 +162,7 @@ impl Round<'_> {
         let mut held = BTreeMap::new();
         for volume in &own.0 {
             let at = |name: &Name| Target { volume: volume.row.name.clone(), snapshot: Some(name.clone()) };
-            held.extend(volume.snapshots.iter().map(|it| (it.token, at(&it.name))));
+            held.extend(volume.snapshots.iter().map(|it| ((it.token, volume.key().cloned()), at(&it.name))));
         }
         let room = Room::measure(&mut self.session).await?;
         let mut transfers = Transfers {
@@ -189,7 +190,13 @@ impl Round<'_> {
 
     async fn list_other(&mut self, request: &Request) -> anyhow::Result<()> {
         match self.session.during(self.link.ask(request)).await? {
-            Reply::Volumes { site, now, trouble } if site.is_valid() => {
+            Reply::Volumes { site, now, roots, trouble }
+                if site.is_valid() && roots.len() <= site.0.len() =>
+            {
+                for root in roots {
+                    keys::adopt(&self.session, &keys::open_pool(&self.session).await?, &root.parse()?)
+                        .await?;
+                }
                 (self.other, self.clocks) = (site, [now, site::now()]);
                 self.troubles.extend(trouble);
                 Ok(())

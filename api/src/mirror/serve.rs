@@ -1,10 +1,12 @@
 //! Answers the other site. It may read the snapshots of this mirror's primaries, have runs taken, and keep a base. It can do nothing else.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use csnap_keys::KeyLabel;
 use csnap_mirror::core::{Site, Volume, source};
 use csnap_mirror::shell::wire::{Fetch, Piece, Reply, Request};
 use csnap_mirror::shell::{Broken, Link};
@@ -28,7 +30,7 @@ use crate::repo::runner::is_fenced;
 use crate::session::Session;
 use crate::staging::Delta;
 use crate::stream::{Item, What};
-use crate::{diff, sparse};
+use crate::{diff, keys, sparse};
 
 /// After a takeover of the server, writers are back within this.
 const WRITERS_RETURN_WITHIN: Duration = Duration::from_secs(3);
@@ -111,7 +113,15 @@ impl Server<'_> {
 
     async fn offer(&mut self, trouble: Option<String>) -> anyhow::Result<Reply> {
         self.list().await?;
-        Ok(Reply::Volumes { site: self.own.clone().offered(), now: site::now(), trouble })
+        let (site, mut roots) = (self.own.clone().offered(), Vec::new());
+        let used = BTreeSet::from_iter(
+            site.0.iter().filter_map(|it| Some(it.key()?.parse::<KeyLabel>().ok()?.root)),
+        );
+        if !used.is_empty() {
+            let all = csnap_keys::pool::roots(&keys::open_pool(&self.session).await?.storage).await?;
+            roots.extend(all.iter().filter(|root| used.contains(&root.id)).map(ToString::to_string));
+        }
+        Ok(Reply::Volumes { site, now: site::now(), roots, trouble })
     }
 
     async fn take(&mut self, ids: &[RequestToken]) -> anyhow::Result<()> {

@@ -44,8 +44,8 @@ pub(super) struct Transfers<'a> {
     /// The other site's time and this site's, at one instant.
     pub(super) clocks: [WallMillis; 2],
     pub(super) room: Arc<Room>,
-    /// The snapshots of this site's copies.
-    pub(super) held: BTreeMap<RequestToken, Target>,
+    /// The snapshots of this site's copies, by their tokens and the labels of their keys.
+    pub(super) held: BTreeMap<(RequestToken, Option<String>), Target>,
 }
 
 /// The link, and whether the other site is in the middle of sending.
@@ -76,8 +76,10 @@ impl Transfers<'_> {
             if legs.peek().is_none() {
                 return Ok(arrival);
             }
-            self.held
-                .insert(arrival.token, Target { volume: name.clone(), snapshot: Some(arrival.name.clone()) });
+            self.held.insert(
+                (arrival.token, job.source.key().cloned()),
+                Target { volume: name.clone(), snapshot: Some(arrival.name.clone()) },
+            );
             site::order(session, MirrorRequest::Publish(vec![arrival])).await?;
         }
     }
@@ -89,7 +91,11 @@ impl Transfers<'_> {
         }
         let origin = source.origin.filter(|_| first.since == Since::Origin);
         let parent = origin
-            .map(|token| self.held.get(&token).context("the snapshot that it is a clone of has not arrived"))
+            .map(|token| {
+                self.held
+                    .get(&(token, job.source.key().cloned()))
+                    .context("the snapshot that it is a clone of has not arrived")
+            })
             .transpose()?;
         if let Some(parent) = parent {
             ensure!(
@@ -98,7 +104,14 @@ impl Transfers<'_> {
             );
         }
         let how = parent.cloned().map_or(Source::ImportThin, |of| Source::Scratch { of });
-        let options = VolumeOptions::new().chunk_bytes(source.chunk.bytes());
+        let key = match job.source.key() {
+            Some(label) => Some(
+                csnap_keys::pool::key_of(&crate::keys::open_pool(session).await?.storage, label.parse()?)
+                    .await?,
+            ),
+            None => None,
+        };
+        let options = VolumeOptions::new().chunk_bytes(source.chunk.bytes()).keying(key);
         let volume = create(session, &source.name, first.snapshot.size_bytes, |_| how, &options).await?.id;
         site::order(
             session,
@@ -128,7 +141,12 @@ impl Transfers<'_> {
         let received = async {
             ensure!(writer.volume.geometry().volume == volume, "{name} was renamed during the run");
             if let (Since::Snapshot(base), true) = (since, must_copy) {
-                copy_back(session, &writer, self.held.get(&base).context("the base is gone")?).await?;
+                copy_back(
+                    session,
+                    &writer,
+                    self.held.get(&(base, job.source.key().cloned())).context("the base is gone")?,
+                )
+                .await?;
             }
             let (spare_bytes, bytes_per_second) = (self.room.check(0).await?, self.settings.bytes_per_second);
             let fetch = Fetch {

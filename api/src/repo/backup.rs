@@ -7,9 +7,11 @@ use csnap_backup::core::Stored;
 use csnap_backup::core::history::{BESIDE, FOLLOWS, VOLUME_CREATED, VOLUME_EPOCH};
 use csnap_backup::format::{Image, Record};
 use csnap_proto::Target;
+use csnap_proto::message::label::KEY;
 use csnap_proto::message::label::{PENDING, RESERVED};
 use csnap_proto::message::operate::SnapshotInfo;
 use csnap_proto::message::volume::Head;
+use csnap_proto::{Name, VolumeId};
 
 use super::catalog::StoredBackup;
 use super::handle::{Repository, target_of};
@@ -17,6 +19,7 @@ use super::pace::Pace;
 use super::properties::{Properties, StoredSchedule, is_deleted};
 use super::source::{Snapshots, token_of};
 use super::state;
+use crate::consent::{Consent, Loss};
 use crate::copy::release;
 use crate::error::{Result, fail};
 use crate::schedule;
@@ -43,6 +46,17 @@ impl Repository {
         snapshots: &[Target],
         bytes_per_second: Option<u64>,
     ) -> Result<Vec<BackedUp>> {
+        self.back_up_with(snapshots, bytes_per_second, Consent::Withheld).await
+    }
+
+    /// As [`Self::back_up`]. The first backup of an encrypted volume to a repository without encryption needs consent, which then also
+    /// holds for its schedule.
+    pub async fn back_up_with(
+        &self,
+        snapshots: &[Target],
+        bytes_per_second: Option<u64>,
+        consent: Consent,
+    ) -> Result<Vec<BackedUp>> {
         if bytes_per_second == Some(0) {
             fail!(Invalid, "the rate must be above 0");
         }
@@ -54,6 +68,13 @@ impl Repository {
             }
             all.sort_by_key(|snapshot| (snapshot.created, snapshot.volume, snapshot.epoch));
             all.dedup_by_key(|snapshot| (snapshot.volume, snapshot.epoch));
+            let exposed = self.exposed(&mut session, &all).await?;
+            consent.check(
+                exposed.values().map(|volume| Loss::Encryption { volume: volume.clone() }).collect(),
+            )?;
+            for volume in exposed.into_keys() {
+                label::set(&mut session, (volume, None), self.key_of_consent(), Some(String::new())).await?;
+            }
             let groups: Vec<_> =
                 all.chunk_by(|a, b| a.created == b.created && a.volume != b.volume).collect();
             let (mut done, pace) = (Vec::new(), Pace::default());
@@ -79,6 +100,13 @@ impl Repository {
         pace: &Pace,
         scheduled: bool,
     ) -> anyhow::Result<BackedUp> {
+        if let Some((_, volume)) = self.exposed(session, group).await?.pop_first() {
+            let name = &self.name;
+            fail!(
+                Denied,
+                "{volume} is encrypted, and {name} is not; to accept that, back one of its snapshots up with --repo {name} --force"
+            );
+        }
         let owner = base::owner_for(&self.name);
         let ids: Vec<_> = group.iter().map(|snapshot| (snapshot.volume, snapshot.epoch)).collect();
         let (cluster, images) =
@@ -112,6 +140,26 @@ impl Repository {
             }
         }
         Ok(done)
+    }
+
+    fn key_of_consent(&self) -> String {
+        format!("csnap/plaintext/{}", self.core.key().id())
+    }
+
+    /// The encrypted volumes that would be stored without encryption, and for which nobody has accepted that.
+    async fn exposed(
+        &self,
+        session: &mut Session,
+        snapshots: &[SnapshotInfo],
+    ) -> anyhow::Result<BTreeMap<VolumeId, Name>> {
+        let mut exposed = BTreeMap::new();
+        for snapshot in snapshots.iter().filter(|_| !self.core.key().encrypted) {
+            let labels = label::of(session, (snapshot.volume, None)).await?;
+            if labels.contains_key(KEY) && !labels.contains_key(&self.key_of_consent()) {
+                exposed.insert(snapshot.volume, snapshot.target.volume.clone());
+            }
+        }
+        Ok(exposed)
     }
 
     /// By the repository's id, because its name may differ between hosts.
@@ -172,11 +220,13 @@ impl Repository {
             beside.retain(|other| kept.contains(&(other.volume, other.epoch)));
             let mut labels = label::of(session, (volume.id, None)).await?;
             let follows = Some(labels.remove(&self.key_of_last_id()).unwrap_or_default());
+            let encrypted = labels.contains_key(KEY);
             labels.retain(|key, _| !key.starts_with(RESERVED));
             let properties = Properties {
                 thin: matches!(volume.head, Head::Thin { .. }),
                 chunk_bytes: Some(volume.chunk.bytes()),
                 sector_bytes: crate::sector::of_object(session, (volume.id, Some(snapshot.epoch))).await?,
+                encrypted,
                 labels,
                 limit: usage.get(&volume.id).map(|usage| usage.limit).unwrap_or_default(),
                 schedule: schedules

@@ -79,11 +79,12 @@ impl<'a> Fill<'a> {
         let tokens =
             chain.images.iter().chain(parent.map(|(found, _)| found)).flat_map(|it| it.image.token.0);
         let (name, first) = (Draft::name_for("restoring", &chain.name, tokens), chain.images[0].image);
-        let Properties { thin, chunk_bytes, sector_bytes, .. } = Properties::of(first)?;
+        let Properties { thin, chunk_bytes, sector_bytes, encrypted, .. } = Properties::of(first)?;
         let options = VolumeOptions::new()
             .layout(if thin { Layout::Thin } else { Layout::InPlace })
             .chunk_bytes(chunk_bytes)
-            .sector_bytes(sector_bytes);
+            .sector_bytes(sector_bytes)
+            .encrypted(encrypted.then_some(true));
         let shape = Shape { size_bytes: first.size_bytes, options, parent: parent.map(|(_, of)| of.clone()) };
         let draft = Draft::open(&mut session, &name, &chain.name, shape).await?;
         let newest = chain.newest().image;
@@ -152,7 +153,8 @@ impl<'a> Fill<'a> {
                 text::size(offset)
             ));
         }
-        let writer = Writer::open(&mut self.session, &self.draft.name, image.size_bytes, &self.room).await?;
+        let writer =
+            Writer::open_unlocked(&mut self.session, &self.draft.name, image.size_bytes, &self.room).await?;
         let (reached, position) = watch::channel(saved.unwrap_or(0));
         let (written, saved) = tokio::join!(
             write(repository, &writer, &reader, since.as_ref(), reached),

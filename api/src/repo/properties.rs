@@ -17,6 +17,7 @@ pub(super) struct Properties {
     pub(super) thin: bool,
     pub(super) chunk_bytes: Option<u64>,
     pub(super) sector_bytes: Option<u32>,
+    pub(super) encrypted: bool,
     pub(super) labels: Labels,
     pub(super) limit: Limit,
     pub(super) schedule: Option<StoredSchedule>,

@@ -19,7 +19,7 @@ use tokio::time::sleep_until;
 use super::handle::target_of;
 use super::pace::Pace;
 use crate::cluster::Cluster;
-use crate::copy::{attach, without};
+use crate::copy::without;
 use crate::diff;
 use crate::error::{one_line, unless_missing};
 use crate::event::Progress;
@@ -73,7 +73,10 @@ impl Snapshots {
         if let Some(last) = self.open.take() {
             last.release().await?;
         }
-        let snapshot = self.open.insert(attach(&self.config, &target_of(image)).await?).clone();
+        let mut session = self.cluster.session().await?;
+        let opened =
+            Box::pin(crate::keys::attach_unlocked(&mut session, &self.config, &target_of(image))).await;
+        let snapshot = self.open.insert(session.finish(opened).await?).clone();
         let geometry = snapshot.geometry();
         let is_same = (geometry.volume.0, geometry.snapshot.map(|epoch| epoch.0))
             == (image.volume_id, Some(image.epoch));

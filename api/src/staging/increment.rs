@@ -22,7 +22,7 @@ use crate::error::{Code, code_of, fail};
 use crate::resize::check_not_truncated;
 use crate::session::{Session, live, unexpected};
 use crate::stream::{Header, Identity};
-use crate::{diff, owner, sparse};
+use crate::{diff, keys, owner, sparse};
 
 /// The process that wanted the volume asks again several times within this.
 const MAKE_WAY_FOR: Duration = Duration::from_millis(500);
@@ -54,6 +54,15 @@ pub(crate) async fn receive(
         bail!(
             "{base} is not the snapshot that this incremental stream is based on, although the name matches"
         );
+    }
+    // A volume that was restored from a repository has the same snapshots under a new key.
+    if keys::label_of(session, found.volume).await? != header.key.as_ref().map(|key| key.label.to_string()) {
+        fail!(
+            Invalid,
+            "{name} is not encrypted with the same key as the stream's volume; send a full stream"
+        );
+    } else if let Some(key) = &header.key {
+        keys::adopt(session, &keys::open_pool(session).await?, &key.root).await?;
     }
     check_not_truncated(&session.attach_config().await?, &session.volume(name).await?).await?;
     let digest = blake3::hash(&[since.token.0, header.snapshot.token.0].concat());

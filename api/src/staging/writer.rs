@@ -96,19 +96,40 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// Gives the volume this size first.
+    /// Gives the volume this size first. It gets the bytes as they are to be stored.
     pub(crate) async fn open(
         session: &mut Session,
         name: &Name,
         size_bytes: u64,
         room: &Arc<Room>,
     ) -> anyhow::Result<Self> {
+        let config = Self::resize(session, name, size_bytes).await?;
+        let volume = session.during(attach(&config, &live(name))).await?;
+        Ok(Self { volume, room: Arc::clone(room), compares: false })
+    }
+
+    /// The same for plaintext.
+    pub(crate) async fn open_unlocked(
+        session: &mut Session,
+        name: &Name,
+        size_bytes: u64,
+        room: &Arc<Room>,
+    ) -> anyhow::Result<Self> {
+        let config = Self::resize(session, name, size_bytes).await?;
+        let volume = Box::pin(crate::keys::attach_unlocked(session, &config, &live(name))).await?;
+        Ok(Self { volume, room: Arc::clone(room), compares: false })
+    }
+
+    async fn resize(
+        session: &mut Session,
+        name: &Name,
+        size_bytes: u64,
+    ) -> anyhow::Result<csnap_client::ClientConfig> {
         let config = session.attach_config().await?;
         if session.volume(name).await?.size_bytes != size_bytes {
             resize_detached(session, &config, name, size_bytes).await?;
         }
-        let volume = session.during(attach(&config, &live(name))).await?;
-        Ok(Self { volume, room: Arc::clone(room), compares: false })
+        Ok(config)
     }
 
     pub(crate) fn comparing(self, compares: bool) -> Self {

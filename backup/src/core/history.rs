@@ -60,9 +60,10 @@ pub fn breaks<'a>(in_order: &[Found<'a>]) -> Vec<[Found<'a>; 2]> {
     for all in members.chunk_by(|a, b| a.volume == b.volume) {
         let mut by_id = all.to_vec();
         by_id.sort_by_key(|it| it.id);
-        for pair in by_id.windows(2).filter(|pair| {
-            pair[0].record.cluster == pair[1].record.cluster && was_unknown(pair[0], pair[1].image)
-        }) {
+        for pair in by_id
+            .windows(2)
+            .filter(|pair| pair[0].home() == pair[1].home() && was_unknown(pair[0], pair[1].image))
+        {
             breaks.extend(all.iter().rfind(|it| it.id <= pair[0].id).map(|last| [*last, pair[1]]));
         }
     }
@@ -120,10 +121,9 @@ impl History {
             it.name = names.entry(it.volume).or_insert(it.name);
         }
         all.sort_by_key(|it| (!it.image.only_parent, it.volume));
-        // Epochs are compared only within one pool, and between two breaks.
+        // Epochs are compared only between two moves or breaks.
         let is_unbroken = |a: &Found<'_>, b: &Found<'_>| {
-            (a.image.only_parent, a.volume, &a.record.cluster)
-                == (b.image.only_parent, b.volume, &b.record.cluster)
+            (a.image.only_parent, a.volume, a.home()) == (b.image.only_parent, b.volume, b.home())
                 && (a.image.only_parent || !was_unknown(*a, b.image))
         };
         for line in all.chunk_by_mut(is_unbroken) {
@@ -137,6 +137,13 @@ impl History {
             }
         }
         all
+    }
+}
+
+impl Found<'_> {
+    /// The pool and the id that the volume had at the time of the backup.
+    fn home(&self) -> (&str, u64) {
+        (&self.record.cluster, self.image.volume_id)
     }
 }
 

@@ -121,6 +121,17 @@ impl Config {
     }
 }
 
+/// Two lines of text that keep another secret under a passphrase, in the way of a repository's key.
+pub fn lock(secret: [u8; 32], passphrase: &str, host: &dyn Host) -> Vec<u8> {
+    Config::encode(&Key { secret, encrypted: true }, Some(passphrase), host)
+}
+
+/// # Errors
+/// The text is damaged, or the passphrase is wrong.
+pub fn unlock(text: &[u8], passphrase: &str) -> Result<[u8; 32]> {
+    Ok(Config::decode(text)?.unlock(Some(passphrase))?.secret)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -17,6 +17,7 @@ use std::io::Read;
 pub use self::blob::Key;
 pub(crate) use self::blob::{Sealer, length_of_first};
 pub(crate) use self::config::Config;
+pub use self::config::{lock, unlock};
 pub(crate) use self::frame::Frame;
 pub(crate) use self::index::{Index, Place, Usage};
 pub(crate) use self::map::Map;

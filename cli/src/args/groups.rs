@@ -6,7 +6,7 @@ use clap::Command;
 
 /// Each heading, with its commands.
 pub(crate) const GROUPS: [(&str, &[&str]); 8] = [
-    ("Volumes", &["volume", "snapshot", "clone", "schedule", "trash", "du", "history"]),
+    ("Volumes", &["volume", "snapshot", "clone", "schedule", "trash", "key", "du", "history"]),
     ("Guests", &["attach", "detach", "qemu", "libvirt"]),
     ("Backup", &["backup", "restore", "repo", "mirror", "diff", "send", "receive"]),
     (

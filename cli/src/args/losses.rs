@@ -8,7 +8,7 @@ use super::Cli;
 
 /// The commands that need consent, with the option that gives it and the kinds of their [`csnap::Loss`]es.
 const WITH_LOSSES: &[(&str, &str, &[&str])] = &[
-    ("backup", "force", &["file"]),
+    ("backup", "force", &["file", "encryption"]),
     ("cluster recover", "yes", &["host", "replica", "guests_of_pool", "locks"]),
     ("cluster replace", "force", &["space"]),
     ("cluster set-replicas", "force", &["space"]),
@@ -35,22 +35,22 @@ const WITH_LOSSES: &[(&str, &str, &[&str])] = &[
 
 /// The commands whose purpose is to delete, end or replace what their arguments name. They destroy nothing else.
 const DESTROY_WHAT_THEY_NAME: &str = "
-    cert revoke, cluster remove, detach, kv delete, kv put, lock break, lock release, lockd remove,
+    cert revoke, cluster remove, detach, key change, key remove, kv delete, kv put, lock break, lock release, lockd remove,
     lockspace abort, lockspace activate, lockspace discard, mirror remove, mirror set, node fence, notify remove, receive, repo forget, repo passphrase, repo prune,
     snapshot label, snapshot release, store remove, trash empty, volume disown, volume label, volume release";
 
 /// The commands that refuse to replace anything that exists, or that set it aside.
 const DESTROY_NOTHING: &str = "
     attach, cert ca, cert client, cert lockd, cert node, cert operator, check, clone, cluster add, cluster init, cluster install,
-    cluster join, cluster prepare-reboot, cluster set-address, cluster set-authority, cluster token, cluster upgrade, lock acquire,
+    cluster join, cluster prepare-reboot, cluster set-address, cluster set-authority, cluster token, cluster upgrade, key add, key default, key export, key init, key seal, lock acquire,
     lock convert, lock run, lockd add, lockd move, lockspace create, lockspace migrate, manpages, mirror add, mirror demote, mirror reverse, mirror token, node priority, node restart-exporter, notify add,
     pool add, pool create, pool upgrade, repo add, repo init, restore, salvage, send, server move, snapshot hold, snapshot priority,
-    snapshot rename, report, store add, store move, store scrub, trash keep, volume create, volume flatten, volume hold, volume limit, volume move,
+    snapshot rename, report, store add, store move, store scrub, trash keep, volume create, volume encrypt, volume flatten, volume hold, volume limit, volume move,
     volume readopt";
 
 /// The commands that only read, or record what they have found.
 const READ: &str = "
-    cluster show, completions, config check, diff, du, health, history, kv get, kv list, kv watch, libvirt, lock list, lock show, lock watch,
+    cluster show, completions, config check, diff, du, health, history, key list, kv get, kv list, kv watch, libvirt, lock list, lock show, lock watch,
     lockd show, lockspace list, metrics, mirror list, node list, notify list, notify test, pool list, pool probe, qemu, repo list, repo serve, repo show, repo verify,
     schedule list, scrub, server show, snapshot list, snapshot show, snapshot verify, status, store journal, store show, top, trash list,
     volume list, volume show, view-only, volume tree, web";

@@ -202,11 +202,11 @@ pub(crate) struct Backup {
     /// Limit the average rate of the upload, in bytes per second, such as 10M.
     #[arg(long, value_parser = value::rate, requires = "repo")]
     pub(crate) rate: Option<u64>,
-    /// Replace a file that is not this volume's unchanged backup, or overwrite a device.
-    #[arg(long, conflicts_with = "repo")]
+    /// Replace a file that is not this volume's unchanged backup, overwrite a device, or store an encrypted volume without encryption.
+    #[arg(long)]
     pub(crate) force: bool,
     /// Change nothing, and list the losses that need --force.
-    #[arg(long, conflicts_with = "repo")]
+    #[arg(long)]
     pub(crate) dry_run: bool,
     /// Keep schedules from pruning the snapshot until the next backup. Give each file of one volume a NAME of its own. A backup
     /// to a repository always does this.

@@ -73,6 +73,14 @@ pub(crate) enum Volume {
         #[arg(long, value_name = "POOL")]
         to: String,
     },
+    /// Replace a detached volume by an encrypted copy, with its snapshots.
+    ///
+    /// The pool needs room for both. After an interruption, repeat the command. A clone becomes an independent volume, and the volume's own
+    /// clones stay unencrypted.
+    Encrypt {
+        /// Volume to encrypt.
+        name: Name,
+    },
     /// Delete a detached volume.
     ///
     /// The name is free at once. The volume goes to the trash, if that is on. Data that clones depend on stays until the last of them is
@@ -210,6 +218,8 @@ pub(crate) struct VolumeCreate {
     pub(crate) if_not_exists: bool,
     #[command(flatten)]
     pub(crate) labels: NewLabels,
+    #[command(flatten)]
+    pub(crate) encryption: super::key::Encryption,
 }
 
 fn format_parser() -> impl TypedValueParser<Value = Format> {

@@ -10,6 +10,7 @@ pub(crate) mod du;
 pub(crate) mod guest;
 pub(crate) mod health;
 pub(crate) mod history;
+pub(crate) mod key;
 mod label;
 mod lineage;
 pub(crate) mod lockd;

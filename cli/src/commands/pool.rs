@@ -18,6 +18,11 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: Pool) -> anyhow:
         Pool::Add { name, pool, replicated, hosts } => {
             let (is_replicated, place) = (replicated.is_some(), pool.or(replicated).unwrap_or_default());
             let replicas = pools::add(cluster.dir(), name, &place, is_replicated, hosts).await?;
+            if let Err(error) = async { cluster.pool(name.as_str())?.prepare_for_encryption().await }.await {
+                output::note(format_args!(
+                    "warning: create the pool's first encrypted volume with the command line: {error}"
+                ));
+            }
             if json {
                 return output::json(&json!({ "added": name, "replicas": replicas }));
             }

@@ -252,13 +252,14 @@ pub(crate) async fn backup(
     snapshots: &[Selector],
     name: &Name,
     rate: Option<u64>,
+    consent: csnap::Consent,
 ) -> anyhow::Result<()> {
     let (mut targets, mut shown, mut text) = (Vec::new(), Vec::new(), String::new());
     for snapshot in snapshots {
         targets.push(cluster.resolve(snapshot).await?);
     }
     for BackedUp { backup, is_new, since, .. } in
-        cluster.repository(name).await?.back_up(&targets, rate).await?
+        cluster.repository(name).await?.back_up_with(&targets, rate, consent).await?
     {
         let mut value = backup_json(&backup);
         value["new"] = is_new.into();

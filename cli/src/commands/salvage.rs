@@ -4,7 +4,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use csnap::record_as_raw;
+use csnap::{record_as_raw, record_key_of};
 use csnap_admin::{fail, pool};
 use csnap_server::salvage::{Image, Salvage};
 use csnap_storage::pool::PoolStorage;
@@ -44,9 +44,15 @@ pub(crate) async fn run(pool: &Path, to: &Path, json: bool) -> anyhow::Result<()
             }
             None => {
                 let file = file_of(to, image);
-                let doubts = write(&salvage, image, &file)
+                let mut doubts = write(&salvage, image, &file)
                     .await
                     .with_context(|| format!("cannot write {}", file.display()))?;
+                match &image.key {
+                    Some(label) => doubts.extend(
+                        record_key_of(&file, &storage, label).await.err().map(|error| format!("{error:#}")),
+                    ),
+                    None => record_as_raw(&file, &image.target)?,
+                }
                 doubtful += usize::from(!doubts.is_empty());
                 (Some(file), if doubts.is_empty() { "exact" } else { "best effort" }, doubts)
             }
@@ -87,11 +93,17 @@ async fn open(path: &Path) -> anyhow::Result<PoolStorage> {
 
 fn file_of(dir: &Path, image: &Image) -> PathBuf {
     let mut name = image.target.to_string();
-    if name.len() + ".raw".len() > FILE_NAME_BYTES_MAX {
+    // An encrypted image has its key beside it, in a file with a longer name.
+    let (end, bytes_max) = if image.key.is_some() {
+        (".xts", FILE_NAME_BYTES_MAX - ".key".len())
+    } else {
+        (".raw", FILE_NAME_BYTES_MAX)
+    };
+    if name.len() + end.len() > bytes_max {
         let hash = blake3::hash(name.as_bytes()).to_hex();
-        name = format!("{}~{}", &name[..FILE_NAME_BYTES_MAX - 21], &hash[..16]);
+        name = format!("{}~{}", &name[..bytes_max - 21], &hash[..16]);
     }
-    dir.join(name + ".raw")
+    dir.join(name + end)
 }
 
 /// The file gets its name only when it is complete.
@@ -104,6 +116,5 @@ async fn write(salvage: &Salvage<PoolStorage>, image: &Image, path: &Path) -> an
         salvage.copy(image, &mut |offset, bytes| draft.as_file().write_all_at(bytes, offset)).await?;
     draft.as_file().sync_all()?;
     draft.persist_noclobber(path)?;
-    record_as_raw(path, &image.target)?;
     Ok(doubts)
 }

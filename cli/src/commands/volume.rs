@@ -41,6 +41,10 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: args::Volume) ->
             output::note(format_args!("{name} is in the pool {to}; commands find it with --pool-name {to}"));
             output::done(json, &json!({ "moved": name, "to": to }))
         }
+        args::Volume::Encrypt { name } => {
+            cluster.encrypt_volume(&name).await?;
+            output::done(json, &json!({ "encrypted": name }))
+        }
         args::Volume::Delete { name, if_exists, recursive, now, dry_run, keep_snapshots } => {
             let options = DeleteOptions::new()
                 .consent(args::consent::of(false, dry_run))
@@ -112,8 +116,9 @@ pub(crate) async fn clone(
     name: &Name,
     if_not_exists: bool,
     labels: &Labels,
+    is_encrypted: Option<bool>,
 ) -> anyhow::Result<()> {
-    let options = VolumeOptions::new().labels(labels.clone());
+    let options = VolumeOptions::new().labels(labels.clone()).encrypted(is_encrypted);
     let creating = async {
         let parent = match cluster.resolve(of).await? {
             Target { volume, snapshot: None } => super::mirror::snapshot_of_copy(cluster, &volume).await?,
@@ -125,6 +130,7 @@ pub(crate) async fn clone(
         let requested = cluster.resolve(of).await.ok().map(|parent| parent.to_string());
         Differences::default()
             .compare("clone_of", existing.clone_of.as_ref().map(Target::to_string), requested)
+            .compare("encrypted", existing.is_encrypted, is_encrypted)
             .compare_labels(&existing.labels, labels)
     };
     create_unless_present(cluster, json, name, if_not_exists, creating, compare).await
@@ -137,6 +143,7 @@ fn differences(existing: &Volume, new: &VolumeCreate) -> Differences {
         .compare("layout", existing.layout.as_str(), new.layout.map(|layout| Layout::from(layout).as_str()))
         .compare("chunk_bytes", existing.chunk_bytes, new.chunk)
         .compare("sector_bytes", existing.sector_bytes, new.sector_size)
+        .compare("encrypted", existing.is_encrypted, new.encryption.wanted())
         .compare("origin", existing.origin.as_ref().map(Path::new).map(real), new.origin.as_deref().map(real))
         .compare_labels(&existing.labels, &new.labels.to_map())
 }
@@ -179,6 +186,7 @@ async fn create(cluster: &Cluster, new: &VolumeCreate) -> anyhow::Result<Volume>
         .map_or_else(VolumeOptions::new, |layout| VolumeOptions::new().layout(layout.into()))
         .chunk_bytes(new.chunk)
         .sector_bytes(new.sector_size)
+        .encrypted(new.encryption.wanted())
         .size_bytes(new.size)
         .format(new.format)
         .labels(new.labels.to_map());
@@ -274,6 +282,7 @@ fn properties(volume: &Volume) -> Vec<(&'static str, String)> {
         ("layout", volume.layout.as_str().to_owned()),
         ("chunk", size(volume.chunk_bytes)),
         ("sector", volume.sector_bytes.to_string()),
+        ("encrypted", if volume.is_encrypted { "yes" } else { "no" }.to_owned()),
         ("snapshots", volume.snapshots.to_string()),
         ("store", size(volume.snapshot_bytes)),
         ("attached", attached_to(&volume.attachments)),
@@ -309,6 +318,7 @@ pub(crate) fn as_json(volume: &Volume) -> Value {
         "clone_of": volume.clone_of.as_ref().map(Target::to_string),
         "chunk_bytes": volume.chunk_bytes,
         "sector_bytes": volume.sector_bytes,
+        "encrypted": volume.is_encrypted,
         "origin": volume.origin,
         "created_ms": output::millis(volume.created),
         "snapshots": volume.snapshots,

@@ -1,9 +1,12 @@
 //! How volumes are attached.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use csnap_keys::{Cipher, Home, KeyError};
+use csnap_proto::message::label::{KEY, Labels};
 use csnap_proto::message::volume::Geometry;
-use csnap_proto::{InstanceId, Name, Term, redo};
+use csnap_proto::{InstanceId, Name, Term, VolumeId, redo};
 use csnap_storage::Capabilities;
 use csnap_storage::pool::{self, PoolStorage};
 use csnap_storage::posix::{Backend, Engine, probe};
@@ -53,6 +56,8 @@ pub struct ClientConfig {
     /// Where writers of thin volumes keep redo files for the agent of this node; if nowhere, what was not flushed may be lost with
     /// this process.
     pub redo: Option<PathBuf>,
+    /// The volume that is read and written as plaintext. Without it, an attachment has the bytes as they are stored.
+    pub cipher: Option<(VolumeId, Arc<Cipher>)>,
     /// Deliberate breaks, for tests of the tests.
     pub canaries: Canaries,
 }
@@ -75,8 +80,22 @@ impl ClientConfig {
             locks_reads: false,
             unique_cache_bytes: UNIQUE_CACHE_BYTES,
             writeback_bytes: WRITEBACK_BYTES,
+            cipher: None,
             canaries: Canaries::default(),
         }
+    }
+
+    /// For attaching a volume with these labels, or one of its snapshots, as plaintext.
+    ///
+    /// # Errors
+    /// It is encrypted, and this host cannot open its key.
+    pub async fn unlocking(&self, volume: VolumeId, labels: &Labels) -> Result<Self, KeyError> {
+        let Some(label) = labels.get(KEY) else { return Ok(self.clone()) };
+        let ServerSource::Agents(agents) = &self.source;
+        let home = Home::of(agents.last().and_then(|socket| socket.parent()).unwrap_or(Path::new("")));
+        let pool = PoolStorage::open_briefly(&self.pool, self.shared).await?;
+        let key = csnap_keys::pool::unlock(&pool, label.parse()?, &home).await?;
+        Ok(Self { cipher: Some((volume, Arc::new(Cipher::new(&key)))), ..self.clone() })
     }
 
     /// What the pool's file system can do. The first call in a process blocks for a probe.

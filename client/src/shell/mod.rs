@@ -20,6 +20,7 @@ mod loan;
 mod mark;
 mod moment;
 mod operator;
+mod plaintext;
 mod redo;
 mod room;
 mod shared;

@@ -15,9 +15,10 @@ use futures_util::future::join_all;
 
 use super::attach::attach;
 use super::config::{ClientConfig, Reactor, Sharing};
+use super::plaintext::{Plaintext, within};
 use super::shared::Shared;
 use crate::core::{IoFailure, Op, RequestError, is_whole_blocks};
-use crate::files::{BlockRun, DataFile};
+use crate::files::{BlockRun, DataFile, as_len};
 
 /// A trim takes this many runs of data and holes at a time.
 const DISCARD_RUNS_MAX: usize = 512;
@@ -31,6 +32,7 @@ const DISCARD_RUNS_MAX: usize = 512;
 pub struct Volume {
     shared: Arc<Shared>,
     geometry: Geometry,
+    plaintext: Option<Plaintext>,
 }
 
 impl Volume {
@@ -81,12 +83,18 @@ impl Volume {
     /// As [`Self::open_on`], for what `how` says; people know it as `target`.
     pub async fn open_as(
         reactor: &Reactor,
-        config: ClientConfig,
+        mut config: ClientConfig,
         target: Target,
         how: Attach,
     ) -> Result<Arc<Self>, RequestError> {
+        let cipher = config.cipher.take();
         let (shared, geometry) = Box::pin(attach(reactor, config, target, how)).await?;
-        Ok(Arc::new(Self { shared, geometry }))
+        let (of, plaintext) = cipher.map(|(of, cipher)| (of, Plaintext::new(cipher))).unzip();
+        let volume = Self { shared, geometry, plaintext };
+        if of.is_some_and(|of| of != volume.geometry.volume) {
+            return Err(RequestError::Invalid("another volume has just got its name; try again"));
+        }
+        Ok(Arc::new(volume))
     }
 
     /// Size when it was attached, chunk size, identity.
@@ -169,7 +177,11 @@ impl Volume {
     /// As [`Self::read`].
     pub fn try_read(&self, offset: u64, out: &mut [u8]) -> Result<bool, RequestError> {
         self.check(offset, out.len() as u64)?;
-        Ok(self.shared.reads_from_cache && self.shared.read_fast(offset, out))
+        let read = |out: &mut [u8]| self.shared.reads_from_cache && self.shared.read_fast(offset, out);
+        Ok(match &self.plaintext {
+            None => read(out),
+            Some(plaintext) => plaintext.try_read(offset, out, read),
+        })
     }
 
     /// Writes `data` at `offset` if that needs no message and no waiting. `true` means visible, not durable.
@@ -184,7 +196,11 @@ impl Volume {
         {
             return Ok(false);
         }
-        Ok(self.shared.write_fast(offset, data)?)
+        let write = |data: &[u8]| self.shared.write_fast(offset, data);
+        Ok(self
+            .plaintext
+            .as_ref()
+            .map_or_else(|| write(data), |plaintext| plaintext.try_write(offset, data, write))?)
     }
 
     /// Exactly `len` bytes at `offset`.
@@ -192,6 +208,12 @@ impl Volume {
     /// # Errors
     /// The range is beyond the end, the medium failed, or the attachment is over.
     pub async fn read(&self, offset: u64, len: usize) -> Result<Bytes, RequestError> {
+        let Some(plaintext) = &self.plaintext else { return self.read_stored(offset, len).await };
+        self.check(offset, len as u64)?;
+        plaintext.read(self, offset, len).await
+    }
+
+    pub(super) async fn read_stored(&self, offset: u64, len: usize) -> Result<Bytes, RequestError> {
         self.check(offset, len as u64)?;
         let answer = self.shared.request(Op::Read, offset, len as u64, Bytes::new()).await?;
         Ok(answer.into_data(len))
@@ -202,6 +224,12 @@ impl Volume {
     /// # Errors
     /// No space, read-only, the range is beyond the end, the medium failed, or the attachment is over.
     pub async fn write(&self, offset: u64, data: Bytes, fua: bool) -> Result<(), RequestError> {
+        let Some(plaintext) = &self.plaintext else { return self.write_stored(offset, data, fua).await };
+        self.check(offset, data.len() as u64)?;
+        plaintext.write(self, offset, data, fua).await
+    }
+
+    pub(super) async fn write_stored(&self, offset: u64, data: Bytes, fua: bool) -> Result<(), RequestError> {
         let len = data.len() as u64;
         self.shared.request(Op::Write { fua }, offset, len, data).await.map(drop)
     }
@@ -211,12 +239,18 @@ impl Volume {
     /// # Errors
     /// As [`Self::write`].
     pub async fn trim(&self, offset: u64, len: u64, fua: bool) -> Result<(), RequestError> {
+        let whole = self.zeroable(offset, len)?;
         // Otherwise a trim would take space: for copy-outs, or for zeros in a layer.
-        if self.writable_head().is_ok_and(|head| head.ignores_trims()) {
-            self.check(offset, len)?;
+        if self.writable_head().is_ok_and(|head| whole.is_empty() || head.ignores_trims()) {
             return if fua { self.flush().await } else { Ok(()) };
         }
-        self.discard(offset, len, fua, |fua| Op::Trim { fua }).await
+        self.discard(whole.start, whole.end - whole.start, fua, |fua| Op::Trim { fua }).await
+    }
+
+    /// The part of a range that can be stored as zeros. In part of an encrypted sector, zeros would decrypt to noise.
+    fn zeroable(&self, offset: u64, len: u64) -> Result<Range<u64>, RequestError> {
+        self.check(offset, len)?;
+        Ok(if self.plaintext.is_some() { within(offset, len) } else { offset..offset + len })
     }
 
     /// The range reads as zeros afterwards; its space is given back only if `may_punch`.
@@ -230,8 +264,15 @@ impl Volume {
         fua: bool,
         may_punch: bool,
     ) -> Result<(), RequestError> {
-        let op = |fua| Op::WriteZeroes { fua, may_punch };
+        let whole = self.zeroable(offset, len)?;
+        for edge in [offset..whole.start, whole.end..offset + len].into_iter().filter(|edge| !edge.is_empty())
+        {
+            Box::pin(self.write(edge.start, vec![0; as_len(edge.end - edge.start)].into(), fua)).await?;
+        }
+        let (offset, len, op) =
+            (whole.start, whole.end - whole.start, |fua| Op::WriteZeroes { fua, may_punch });
         match may_punch {
+            _ if len == 0 => Ok(()),
             true => self.discard(offset, len, fua, op).await,
             false => self.shared.request(op(fua), offset, len, Bytes::new()).await.map(drop),
         }

@@ -183,12 +183,7 @@ impl Volumes {
     pub(super) async fn sector_bytes(&self, identity: Identity) -> Result<u32, OpenError> {
         let own = identity.snapshot.map(|_| identity.into());
         for of in [(identity.volume, None)].into_iter().chain(own) {
-            let request = PolicyRequest::Label { of, changes: Vec::new(), only_if: None };
-            let rows = match self.ask(OperatorRequest::Policy(request)).await? {
-                OperatorReply::Policy(PolicyReply::Labels(rows)) => rows,
-                other => return Err(unexpected(&other)),
-            };
-            if let Some(bytes) = rows.iter().find_map(|(_, labels)| label::sector_bytes(labels)) {
+            if let Some(bytes) = label::sector_bytes(&self.labels(of).await?) {
                 return Ok(bytes);
             }
         }
@@ -197,11 +192,28 @@ impl Volumes {
 
     /// The id from which the serial number of a volume or snapshot comes.
     pub(super) async fn first_id(&self, identity: Identity) -> Result<VolumeId, OpenError> {
-        let request = PolicyRequest::Label { of: identity.into(), changes: Vec::new(), only_if: None };
-        match self.ask(OperatorRequest::Policy(request)).await? {
-            OperatorReply::Policy(PolicyReply::Labels(rows)) => Ok(rows
-                .first()
-                .map_or(identity.volume, |(_, labels)| label::first_id(labels, identity.volume))),
+        Ok(label::first_id(&self.labels(identity.into()).await?, identity.volume))
+    }
+
+    /// How a volume or snapshot is attached. Guests get plaintext, or a refusal.
+    pub(super) async fn client_for(
+        &self,
+        identity: Identity,
+        target: &Target,
+    ) -> Result<csnap_client::ClientConfig, OpenError> {
+        let labels = self.labels((identity.volume, None)).await?;
+        let unlocked = Box::pin(self.client.unlocking(identity.volume, &labels)).await;
+        unlocked.map_err(|error| OpenError::Refused(format!("cannot open {target}: {error}")))
+    }
+
+    async fn labels(&self, of: label::ObjectId) -> Result<label::Labels, OpenError> {
+        match self
+            .ask(OperatorRequest::Policy(PolicyRequest::Label { of, changes: Vec::new(), only_if: None }))
+            .await?
+        {
+            OperatorReply::Policy(PolicyReply::Labels(mut rows)) => {
+                Ok(rows.pop().map(|(_, labels)| labels).unwrap_or_default())
+            }
             other => Err(unexpected(&other)),
         }
     }

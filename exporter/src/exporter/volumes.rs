@@ -260,7 +260,7 @@ impl Volumes {
         mode: Mode,
         loan: &mut Option<Loan>,
     ) -> Result<Behind, OpenError> {
-        let client = self.client.clone();
+        let client = self.client_for(identity, target).await?;
         let opened = match mode {
             Mode::InTurn => {
                 let geometry = self.geometry_of(target).await?;

@@ -34,6 +34,8 @@ const EXPORTER_WITHIN: Duration = Duration::from_secs(30);
 
 /// At boot, waits until a guest could open a volume of every pool on this host, or the host has left its cluster.
 pub async fn wait(dir: &Path) -> anyhow::Result<()> {
+    // Guests start after this, and need sealed keys unsealed. The host daemon reports a failure.
+    let _ = csnap_keys::Home::of(dir).load();
     let layout = Installed::running_in(dir).context("--dir must be the run/csnap of an installed host")?;
     let (mut until, mut last) = (Instant::now() + POOL_WITHIN, String::new());
     while files::config(&layout, "agent").exists() {

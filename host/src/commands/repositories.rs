@@ -1,4 +1,4 @@
-//! Passes a change of the repositories on at once. The host daemons would do so within seconds.
+//! Passes a change of the repositories or of the master keys on at once. The host daemons would do so within seconds.
 
 use std::path::Path;
 

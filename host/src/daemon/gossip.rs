@@ -16,7 +16,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
 use super::state::{Daemon, TICK};
-use super::{certificates, notify, repositories};
+use super::{certificates, keys, notify, repositories};
 use crate::ca;
 use crate::core::host::Host;
 use crate::core::record::{Member, Record, State, Version, newest};
@@ -125,10 +125,14 @@ pub(super) async fn exchange(host: &Daemon, other: &Host) -> i64 {
             }
         }
     }
-    if let Some(theirs) = report.as_ref().ok().and_then(|report| report.repositories.as_ref())
-        && host.record().is_ok_and(|record| record.member(&other.name).is_ok_and(|it| !it.is_dismissed()))
-    {
+    let is_member =
+        host.record().is_ok_and(|record| record.member(&other.name).is_ok_and(|it| !it.is_dismissed()));
+    let of_member = report.as_ref().ok().filter(|_| is_member);
+    if let Some(theirs) = of_member.and_then(|report| report.repositories.as_ref()) {
         host.note("save a repository", repositories::exchange(host, other, theirs).await);
+    }
+    if let Some(theirs) = of_member.and_then(|report| report.keys.as_ref()) {
+        host.note("save the master keys", keys::exchange(host, other, theirs).await);
     }
     if let Some(theirs) = report.as_ref().ok().and_then(|report| report.notifications.as_ref()) {
         notify::exchange(host, other, theirs).await;
@@ -256,6 +260,7 @@ fn summary(
         problems,
         repositories: census.names().filter(|_| has_asked_all),
         ambiguous_repositories,
+        keys: keys::of_hosts(reports.iter().filter_map(|(name, it)| Some((name, it.as_ref().ok()?)))),
         authority: Some((authority.clone(), record.certificate_seconds)),
     }
 }

@@ -1,7 +1,7 @@
 //! The host daemon. It runs as root, because it writes `/etc/csnap` and starts the other daemons.
 //! Guests depend on it only while it is the `relay` around a failed link.
 //!
-//! - `gossip` exchanges the record and the `repositories` with the other hosts, and `serve` answers them and the commands;
+//! - `gossip` exchanges the record, the `repositories` and the `keys` with the other hosts, and `serve` answers them and the commands;
 //! - `certificates` and `apply` make this host's files and daemons agree with the record, through `duties`, `pools` and `leave`;
 //! - on one host, `authority` signs certificates, `admit` accepts changes, and `conduct` changes the groups of lockd and of the stores;
 //! - `recover` goes on without a majority, and `fence` releases what a former host has held;
@@ -17,6 +17,7 @@ mod conduct;
 mod duties;
 mod fence;
 mod gossip;
+mod keys;
 mod last_copy;
 mod leave;
 mod notify;

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::admit::{admit, preview};
 use super::state::{Daemon, TICK};
-use super::{authority, certificates, duties, gossip, notify, pools, recover, relay, repositories};
+use super::{authority, certificates, duties, gossip, keys, notify, pools, recover, relay, repositories};
 use crate::authority::roots;
 use crate::core::record::Record;
 use crate::core::service::{Service, daemon_of};
@@ -149,11 +149,12 @@ async fn answer(host: &Daemon, operator: Option<Name>, request: Request) -> anyh
         Request::Deliver(receiver, news) => notify::deliver_here(host, &receiver, &news).await.map(done),
         Request::View(arguments) => Ok(to_value(viewer::capture(&host.layout, &arguments).await?)?),
         Request::Dossier => Ok(to_value(Box::pin(dossier::collect(&host.layout)).await)?),
-        Request::MergeRepository(..)
-            if operator.is_some_and(|it| repositories::involves_witness(host, &it)) =>
+        Request::MergeRepository(..) | Request::MergeKeys(_)
+            if operator.as_ref().is_some_and(|it| repositories::involves_witness(host, it)) =>
         {
-            fail!(Denied, "a witness holds no repository's key")
+            fail!(Denied, "a witness holds no key")
         }
+        Request::MergeKeys(keyring) => Ok(to_value(keys::merge(host, keyring)?)?),
         Request::MergeRepository(name, shared) => {
             let cluster = Cluster::new(&host.layout.run);
             host.note("save a repository", cluster.adopt_repository(&name, *shared));

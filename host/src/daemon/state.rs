@@ -207,6 +207,7 @@ impl Daemon {
             seconds: ca::seconds(),
             certificates: self.certificates(),
             settings: self.settings(),
+            keys: super::keys::of_this_host(self),
             repositories: super::repositories::of_this_host(self),
             notifications: Some(self.notifier.digest()),
             sight: self.notifier.sight(),

@@ -15,7 +15,7 @@ pub mod source;
 use std::collections::BTreeMap;
 
 use csnap_proto::limits::VOLUME_BYTES_MAX;
-use csnap_proto::message::label::{self, FIRST_ID, Labels, ObjectId, RESERVED, SECTOR};
+use csnap_proto::message::label::{self, FIRST_ID, KEY, Labels, ObjectId, RESERVED, SECTOR};
 use csnap_proto::message::mirror::{Kind, Role, Row, SnapshotRow, VOLUMES_MAX, VolumeRow};
 use csnap_proto::{Epoch, RequestToken};
 use serde::{Deserialize, Serialize};
@@ -38,6 +38,11 @@ impl Volume {
 
     pub fn id(&self) -> RequestToken {
         self.row.state.id
+    }
+
+    /// The label of its key. Two volumes with one snapshot have other bytes if one was restored from a repository.
+    pub fn key(&self) -> Option<&String> {
+        self.row.labels.get(KEY)
     }
 
     pub fn find(&self, token: RequestToken) -> Option<&SnapshotRow> {
@@ -113,6 +118,6 @@ impl Site {
 /// The labels that mean the same in any pool.
 pub fn portable(labels: &Labels) -> Labels {
     let mut labels = labels.clone();
-    labels.retain(|key, _| !key.starts_with(RESERVED) || [SECTOR, FIRST_ID].contains(&key.as_str()));
+    labels.retain(|key, _| !key.starts_with(RESERVED) || [SECTOR, FIRST_ID, KEY].contains(&key.as_str()));
     labels
 }

@@ -106,14 +106,16 @@ pub fn plan<'a>(own: &'a Site, other: &'a Site, taken: &BTreeSet<Name>) -> Plan<
     let is_run_incomplete =
         pairs.iter().any(|pair| pair.follows_runs() && !is_in_run(pair) && !pair.source.row.is_lost);
     let mut plan = Plan { troubles, is_run_incomplete, ..Plan::default() };
-    let tokens = |volume: &'a Volume| volume.snapshots.iter().map(|it| it.token);
+    let tokens = |volume: &'a Volume| volume.snapshots.iter().map(|it| (it.token, volume.key()));
     let mut held = BTreeSet::from_iter(own.0.iter().flat_map(tokens));
-    let coming = pairs.iter().flat_map(|pair| &pair.source.snapshots).filter(|it| !it.kind.is_of_run());
-    let coming = BTreeSet::from_iter(coming.map(|it| it.token));
+    let carried = |volume: &'a Volume| {
+        volume.snapshots.iter().filter(|it| !it.kind.is_of_run()).map(|it| (it.token, volume.key()))
+    };
+    let coming = BTreeSet::from_iter(pairs.iter().flat_map(|pair| carried(pair.source)));
     pairs.sort_by_key(|pair| !pair.follows_runs());
     for pair in pairs {
         let Some((_, target)) = pair.source.newest_run() else { continue };
-        let origin = pair.source.row.origin;
+        let origin = pair.source.row.origin.map(|token| (token, pair.source.key()));
         let job = match pair.follows_runs() {
             true if is_run_incomplete || !is_in_run(&pair) => continue,
             true => job(
@@ -132,7 +134,10 @@ pub fn plan<'a>(own: &'a Site, other: &'a Site, taken: &BTreeSet<Name>) -> Plan<
             false => job(&pair, target, Purpose::Seed, origin.is_some_and(|it| held.contains(&it))),
         };
         held.extend(
-            job.legs.iter().filter(|leg| leg.purpose == Purpose::Carried).map(|leg| leg.snapshot.token),
+            job.legs
+                .iter()
+                .filter(|leg| leg.purpose == Purpose::Carried)
+                .map(|leg| (leg.snapshot.token, pair.source.key())),
         );
         if pair.follows_runs() { &mut plan.run } else { &mut plan.seeds }.push(job);
     }

@@ -63,6 +63,8 @@ pub enum Reply {
     Volumes {
         site: Site,
         now: WallMillis,
+        /// The wrapped roots of its encrypted volumes, as text.
+        roots: Vec<String>,
         trouble: Option<String>,
     },
     /// With more than the spare bytes, this is the only reply.

@@ -159,6 +159,7 @@ impl Sizes {
 pub(crate) struct Class {
     pub(crate) layout: Option<Layout>,
     pub(crate) chunk_bytes: Option<u64>,
+    pub(crate) is_encrypted: Option<bool>,
     pub(crate) iops: Option<u64>,
     pub(crate) bytes_per_second: Option<u64>,
 }
@@ -185,11 +186,14 @@ impl Class {
                 self.layout = Some(layout.ok_or("expected thin or in-place")?);
             }
             "chunk" => self.chunk_bytes = Some(quantity::size(value)?),
+            "encrypted" => {
+                self.is_encrypted = Some(value.to_lowercase().parse().map_err(|_| "expected true or false")?)
+            }
             "iops" => self.iops = Some(quantity::iops(value)?),
             "bandwidth" => self.bytes_per_second = Some(quantity::rate(value)?),
             _ => {
                 return Err(format!(
-                    "the parameters are pool, layout, chunk, iops, bandwidth and {FROM_SIDECAR}fstype"
+                    "the parameters are pool, layout, chunk, encrypted, iops, bandwidth and {FROM_SIDECAR}fstype"
                 ));
             }
         }

@@ -31,7 +31,7 @@ impl Driver {
         };
         let mut labels = request::labels(&request.name, &request.parameters);
         labels.extend(source.as_ref().map(|source| (label::SOURCE.to_owned(), id_of(source).to_owned())));
-        let options = VolumeOptions::new().labels(labels.clone());
+        let options = VolumeOptions::new().labels(labels.clone()).encrypted(class.is_encrypted);
 
         let _turn = self.begin([&name])?;
         let volume = match (found(self.cluster.volume(&name).await)?, &source) {
@@ -178,6 +178,7 @@ fn check_same(existing: &csnap::Volume, labels: &csnap::Labels, class: &Class, s
         ("source", differs(label::SOURCE)),
         ("size", !sizes.allow(existing.size_bytes)),
         ("layout", is_blank && class.layout.is_some_and(|layout| layout != existing.layout)),
+        ("encryption", class.is_encrypted.is_some_and(|wanted| wanted != existing.is_encrypted)),
         ("chunk size", is_blank && class.chunk_bytes.is_some_and(|bytes| bytes != existing.chunk_bytes)),
     ];
     match differences.iter().find(|(_, differs)| *differs) {

@@ -47,6 +47,8 @@ pub struct Image {
     pub target: Target,
     /// Its size.
     pub size_bytes: u64,
+    /// The label of its key, if its content is encrypted.
+    pub key: Option<String>,
     volume: VolumeId,
     /// `None` for the live volume.
     epoch: Option<Epoch>,
@@ -159,6 +161,7 @@ impl<S: Storage> Salvage<S> {
                 layers: Vec::new(),
                 open_layer_chunks: 0,
                 merged: Vec::new(),
+                key: None,
                 snapshots: Vec::new(),
                 is_attached: true,
                 is_deleted: false,
@@ -204,7 +207,14 @@ impl<S: Storage> Salvage<S> {
                     volume: volume.name.clone(),
                     snapshot: snapshot.map(|snapshot| snapshot.name.clone()),
                 };
-                images.push(Image { target, size_bytes, volume: volume.id, epoch, source });
+                images.push(Image {
+                    target,
+                    size_bytes,
+                    key: volume.key.clone(),
+                    volume: volume.id,
+                    epoch,
+                    source,
+                });
             }
         }
         images

@@ -42,6 +42,7 @@ impl State {
             open_layer_chunks: 0,
             merged: merged.map(|(target, round)| (volume.group_of(*target), *round)).collect(),
             snapshots: snapshots.collect(),
+            key: self.policies().key_of(id).map(str::to_owned),
             is_attached,
             is_deleted: volume.doomed,
             is_unfinished: volume.importer.is_some() || volume.restoring.is_some(),

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
+use csnap_proto::message::label::KEY;
 use csnap_proto::message::label::{self, Labels, ObjectId};
 use csnap_proto::message::mirror::{Mirror, Mirrored};
 use csnap_proto::message::owner::Ownership;
@@ -212,6 +213,11 @@ impl Policies {
 
     pub fn labels(&self) -> &BTreeMap<ObjectId, Arc<Labels>> {
         &self.labels
+    }
+
+    /// The value of a volume's label [`KEY`].
+    pub fn key_of(&self, volume: VolumeId) -> Option<&str> {
+        Some(self.labels.get(&(volume, None))?.get(KEY)?)
     }
 
     pub fn mirrors(&self) -> &BTreeMap<Name, Mirror> {
@@ -495,6 +501,9 @@ impl State {
             PolicyRecord::Marked(volume, epoch, _)
             | PolicyRecord::Held(volume, Some(epoch), _)
             | PolicyRecord::Labelled((volume, Some(epoch)), _) => has_snapshot(*volume, *epoch),
+            PolicyRecord::Labelled((volume, None), labels) if labels.keys().eq([KEY]) => {
+                self.volume(*volume).is_some()
+            }
             PolicyRecord::Limited(volume, _)
             | PolicyRecord::Held(volume, None, _)
             | PolicyRecord::Labelled((volume, None), _)
@@ -552,7 +561,9 @@ impl State {
                 policies.unschedule(volume);
                 policies.limits.remove(&volume);
                 policies.holds.remove(&(volume, None));
-                policies.labels.remove(&(volume, None));
+                let key = policies.key_of(volume).filter(|_| matches!(record, Record::VolumeDoom { .. }));
+                let kept = Labels::from_iter(key.map(|key| (KEY.to_owned(), key.to_owned())));
+                set_unless_default(&mut policies.labels, (volume, None), Arc::new(kept));
                 policies.ownerships.remove(&(volume, None));
                 policies.last_writers.remove(&volume);
                 policies.trash.remove(&volume);

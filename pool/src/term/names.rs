@@ -19,12 +19,15 @@ pub const STORE: &str = "store";
 pub const TERMS: &str = "term";
 /// Names and lineage of volumes, for salvage.
 pub const CATALOGUE: &str = "catalogue";
+/// The wrapped keys of encrypted volumes. No server uses them.
+pub const KEYS: &str = "keys";
 /// Everything in the root that is the pool's own.
-pub const OWN: [&str; 9] = [
+pub const OWN: [&str; 10] = [
     HEADS,
     STORE,
     TERMS,
     CATALOGUE,
+    KEYS,
     csnap_storage::lengths::DIRECTORY,
     csnap_proto::adoption::DIRECTORY,
     POOL_TOML,

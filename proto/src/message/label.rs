@@ -41,6 +41,10 @@ pub const DRAFT_OF: &str = "csnap/draft-of";
 /// The key of a snapshot that came from a stream.
 pub const RECEIVED: &str = "csnap/received";
 
+/// The volume is encrypted, and the value identifies its data key. The label never changes. Clones inherit it, and a deleted volume keeps
+/// it for its snapshots.
+pub const KEY: &str = "csnap/key";
+
 /// On a snapshot, [whose it is](super::mirror::Kind) in a mirror.
 pub const MIRROR: &str = "csnap/mirror";
 

@@ -176,3 +176,22 @@ fn a_binary_names_the_feature_that_it_lacks() {
     }
     std::fs::write(pool.join("pool.toml"), text).unwrap();
 }
+
+#[test]
+fn a_golden_encrypted_volume_opens_with_its_keyring_and_with_the_copy_of_its_key() {
+    let (mut cluster, dir) = opened("pool-3-keys");
+    let expected = std::fs::read(dir.join("plain.raw")).unwrap();
+    cluster.up();
+    assert!(content(&cluster, "secret@a") == expected);
+    assert_eq!(json(&cluster, &["mirror", "list"])[0]["volumes"][0]["role"], "primary");
+    let other = Cluster::start(1);
+    receive(&other, "secret", &dir.join("stream")).unwrap();
+    other.csnap(&[
+        "key",
+        "add",
+        path(&dir.join("master.key")),
+        "--passphrase-file",
+        path(&dir.join("passphrase")),
+    ]);
+    assert!(content(&other, "secret") == expected);
+}

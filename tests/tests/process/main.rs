@@ -23,6 +23,7 @@ mod consent;
 mod data;
 mod descriptors;
 mod disk;
+mod encryption;
 mod fence_agents;
 mod file_systems;
 mod fio;

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::cluster::wait_until;
 use super::data::noise;
 use super::disk::Disk;
+use super::encryption::{MARK, search};
 use super::install::Hosts;
 use super::namespaces::Cut;
 use super::pools::qemu_io;
@@ -272,4 +273,35 @@ fn a_wrong_token_is_refused_with_its_cause() {
     sites.must("n1", "volume create vm-1 --size 1M");
     sites.must("n2", "mirror set dr --every 1s");
     wait_until("the conflict is reported", || sites.0.health("n1").contains("the name of another volume"));
+}
+
+#[test]
+fn a_second_site_holds_ciphertext_and_needs_only_the_newest_key_to_open_it() {
+    let sites = Sites::start(Hosts::new("keyless"), "--pool second");
+    write_secret(&sites.0.root("passphrase"), "correct horse");
+    std::fs::write(sites.0.root("data"), MARK.repeat(1 << 16)).unwrap();
+    sites.must("n1", "key init --out old.key --passphrase-file passphrase");
+    sites.must("n1", "volume create vm-1 --from data --encrypt");
+    sites.pair("--every 1s --keep 20");
+    sites.fresh_copy("n2", "vm-1");
+    sites.must("n1", "key change --out new.key --passphrase-file passphrase");
+    sites.must("n1", "mirror demote dr");
+    assert!(!sites.0.health("n2").contains("master key"));
+    sites.must("n2", "mirror promote dr");
+    assert_eq!(search(MARK, &[&sites.0.root("second"), &sites.0.root("n2")]), "");
+    sites.must("n2", "key add old.key --passphrase-file passphrase");
+    wait_until("the missing key is reported", || sites.0.health("n2").contains("n2 lacks the master key"));
+    sites.must("n2", "key add new.key --passphrase-file passphrase");
+    must(
+        "qemu-img",
+        &[
+            "compare",
+            "-f",
+            "raw",
+            "-F",
+            "raw",
+            sites.must("n2", "attach vm-1").trim(),
+            path(&sites.0.root("data")),
+        ],
+    );
 }

@@ -77,7 +77,7 @@ fn a_volume_moves_to_another_pool_with_all_that_it_has() {
     for (byte, target) in [(1, "v@a"), (2, "v@b"), (3, "v")] {
         qemu_io(&hosts, "n1", "ssd", target, &format!("read -P {byte} 0 64k"));
     }
-    assert_eq!(json_of(&hosts, "--pool-name ssd volume list")[0]["labels"], json!({ "tier": "gold" }));
+    assert_eq!(json_of(&hosts, "--pool-name ssd volume list")[0]["labels"]["tier"], "gold");
     assert!(csnap("--pool-name ssd schedule list").unwrap().contains("30d"));
     assert!(!csnap("--pool-name ssd snapshot list v").unwrap().contains("csnap-move"));
     qemu_io(&hosts, "n1", "default", "child", "read -P 0 1M 64k");

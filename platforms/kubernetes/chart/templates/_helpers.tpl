@@ -32,6 +32,7 @@ volumeMounts:
   - {name: run, mountPath: /run/csnap}
   - {name: config, mountPath: /etc/csnap, readOnly: true}
   - {name: empty, mountPath: /etc/csnap/repos, readOnly: true}
+  - {name: no-keys, mountPath: /etc/csnap/keys, readOnly: true}
   {{- with .Values.poolDir }}
   - {name: pool, mountPath: {{ quote . }}, mountPropagation: HostToContainer, readOnly: {{ eq (clean .) "/etc/ceph" }}}
   {{- end }}
@@ -45,6 +46,8 @@ volumeMounts:
 - {name: config, hostPath: {path: /etc/csnap, type: Directory}}
 # It covers the keys of the backup repositories. It lies below them so that the kubelet creates the mount point too.
 - {name: empty, hostPath: {path: /etc/csnap/repos/.empty, type: DirectoryOrCreate}}
+# The same for the master keys of encrypted volumes.
+- {name: no-keys, hostPath: {path: /etc/csnap/keys/.empty, type: DirectoryOrCreate}}
 {{- with .Values.poolDir }}
 - {name: pool, hostPath: {path: {{ quote . }}, type: Directory}}
 {{- end }}

@@ -1,6 +1,7 @@
 //! Creates, publishes and renames volumes, and sets the names, priorities and hashes of snapshots.
 
 use csnap_proto::limits::VOLUME_BYTES_MAX;
+use csnap_proto::message::label::KEY;
 use csnap_proto::message::label::ObjectId;
 use csnap_proto::message::operate::{ContentHash, OperatorReply, Refusal, RefusalKind, Source};
 use csnap_proto::{ChunkSize, Epoch, Name, SessionId, Target, VolumeId};
@@ -127,6 +128,13 @@ impl Operations {
         };
         if let Some((from, parent)) = thin {
             lower.turn.record(Record::VolumeThin { volume: volume.id, from, parent });
+        }
+        if let NewLayout::Clone(parent, _) = volume.layout {
+            let inherited = lower.turn.state().policies().key_of(parent).map(str::to_owned);
+            match inherited {
+                Some(inherited) => self.labels.entry(key).or_default().insert(KEY.to_owned(), inherited),
+                None => self.labels.get_mut(&key).and_then(|labels| labels.remove(KEY)),
+            };
         }
         self.label_created(&mut lower.turn, key, (volume.id, None));
         let info = self.volume_info(lower, volume.id);

@@ -22,8 +22,9 @@ impl Policy {
         changes: Vec<(String, Option<String>)>,
         only_if: Option<(String, Option<String>)>,
     ) -> Outcome<Labels> {
-        let stored = turn.state().policies().labels().get(&id).filter(|_| !turn.is_trashed(id.0));
-        let before = stored.map(|labels| Labels::clone(labels)).unwrap_or_default();
+        let mut before =
+            turn.state().policies().labels().get(&id).map(|labels| Labels::clone(labels)).unwrap_or_default();
+        before.retain(|key, _| key == label::KEY || !turn.is_trashed(id.0));
         let only_if = only_if.filter(|_| !turn.breaks(Canary::IgnoreLabelCondition));
         if changes.is_empty() || only_if.is_some_and(|(key, value)| before.get(&key) != value.as_ref()) {
             return Ok(before);
@@ -37,7 +38,9 @@ impl Policy {
             };
         }
         label::check(&after, 1).map_err(|rule| Refusal::new(RefusalKind::Invalid, rule))?;
-        if after != before {
+        if after.get(label::KEY) != before.get(label::KEY) {
+            return Err(Refusal::new(RefusalKind::Invalid, "the key of a volume cannot change"));
+        } else if after != before {
             turn.record(Record::Policy(PolicyRecord::Labelled(id, after.clone())));
         }
         Ok(after)

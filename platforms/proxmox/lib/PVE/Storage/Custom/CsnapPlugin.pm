@@ -73,6 +73,10 @@ sub properties (@) {
             type => 'string',
             description => 'Name prefix and label of the volumes. By default a unique one is chosen.',
         },
+        'csnap-encrypt' => {
+            type => 'boolean',
+            description => 'Encrypt new disks. By default they follow the setting of the pool.',
+        },
         'csnap-dir' => {
             type => 'string',
             description => "Directory with the sockets of this node's agent and exporter.",
@@ -95,7 +99,7 @@ sub properties (@) {
 sub options (@) {
     return {
         (map { $_ => { optional => 1, fixed => 1 } } qw(csnap-owner csnap-dir csnap-pool)),
-        (map { $_ => { optional => 1 } } qw(csnap-devices bwlimit content disable nodes)),
+        (map { $_ => { optional => 1 } } qw(csnap-devices csnap-encrypt bwlimit content disable nodes)),
     };
 }
 
@@ -178,7 +182,7 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $image, $kib, @) {
     die "the name '$image' must start with 'vm-$vmid-'\n" if $image !~ /\Avm-\Q$vmid\E-/x;
     my $pool = _pool($storeid, $scfg);
     # The size is not rounded further, because QEMU mirrors only between disks of equal size.
-    my @options = ('--size', checked(size => ceil($kib)) . 'K', '--label', $pool->label);
+    my @options = ('--size', checked(size => ceil($kib)) . 'K', '--label', $pool->label, $pool->encryption);
     $pool->run(qw(volume create --layout thin), @options, $pool->name($image));
     return $image;
 }
@@ -245,7 +249,7 @@ sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snapshot = undef, @)
     # A restored template lacks that snapshot. A template never changes, so it can be taken again.
     $pool->run(qw(snapshot create --if-not-exists), $source) if !$snapshot;
     my @labels = ($pool->label, $snapshot ? () : "$TEMPLATE_LABEL=$image");
-    $pool->run('clone', (map { ('--label', $_) } @labels), $source, $pool->name($clone));
+    $pool->run('clone', $pool->encryption, (map { ('--label', $_) } @labels), $source, $pool->name($clone));
     return $snapshot ? $clone : _volname($image, $clone);
 }
 

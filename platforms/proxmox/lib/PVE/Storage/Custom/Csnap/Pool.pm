@@ -49,12 +49,14 @@ sub new ($class, $storeid, $scfg) {
         storeid => checked('storage ID', $storeid),
         owner => checked('csnap-owner', $scfg->{'csnap-owner'}),
         pool => $pool,
+        encrypts => $scfg->{'csnap-encrypt'},
         dir => $pool eq 'default' ? $dir : "$dir/pools/$pool",
     }, $class;
 }
 
 sub storeid ($self) { return $self->{storeid} }
 sub label ($self) { return "$LABEL=$self->{owner}" }
+sub encryption ($self) { return $self->{encrypts} ? '--encrypt' : () }
 sub nbd_socket ($self) { return "$self->{dir}/nbd.sock" }
 
 sub has_same_volumes ($self, $other) {

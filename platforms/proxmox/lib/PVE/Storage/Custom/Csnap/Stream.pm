@@ -62,7 +62,7 @@ sub read_image ($pool, $fh, $image) {
     };
     $pool->run_with(
         { input => '<&' . fileno $reader, afterfork => $feed, timeout => 0 },
-        qw(volume create --layout thin --from - --format raw --label), $pool->label, $name,
+        qw(volume create --layout thin --from - --format raw --label), $pool->label, $pool->encryption, $name,
     );
     return if !$error && eval { $pool->rename_to($name, $pool->name($image)) };
     chomp($error ||= $@);

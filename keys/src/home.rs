@@ -1,0 +1,159 @@
+//! Where a host keeps its keyring: in a private file, or *sealed* as a systemd credential, with a plain copy in memory for the daemons.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use csnap_transport::file::{replace, replace_with};
+use csnap_transport::secret::check_private;
+
+use crate::{KeyError, Keyring, Result, keep_out_of_core_dumps};
+
+#[derive(Clone, Debug)]
+pub struct Home {
+    dir: PathBuf,
+    /// Only an installed host has a place for the plain copy of a sealed keyring.
+    in_memory: Option<PathBuf>,
+    /// It belongs to the daemons' user.
+    sockets: PathBuf,
+}
+
+impl Home {
+    /// Of the host whose sockets are in `dir`. All pools of a host share it, and so do the nodes of one `csnap up`.
+    pub fn of(dir: &Path) -> Self {
+        let up = dir.ancestors().take(2).find(|dir| dir.join("up.toml").exists());
+        let run = dir.ancestors().find(|dir| dir.ends_with("run/csnap")).filter(|_| up.is_none());
+        let root = run.and_then(|run| run.ancestors().nth(2));
+        Self {
+            dir: root.map_or_else(|| up.unwrap_or(dir).join("keys"), |root| root.join("etc/csnap/keys")),
+            in_memory: root.map(|root| root.join("run/csnap-keys/keyring")),
+            sockets: run.unwrap_or(dir).to_owned(),
+        }
+    }
+
+    fn credential(&self) -> PathBuf {
+        self.dir.join("keyring.cred")
+    }
+
+    pub fn is_sealed(&self) -> bool {
+        self.in_memory.is_some() && self.credential().exists()
+    }
+
+    fn plain(&self) -> PathBuf {
+        self.in_memory.clone().filter(|_| self.is_sealed()).unwrap_or_else(|| self.dir.join("keyring"))
+    }
+
+    /// The first call as root after a boot unseals the keyring.
+    pub fn load(&self) -> Result<Keyring> {
+        if self.is_sealed() && !self.plain().exists() {
+            return self.update(|keyring| keyring.clone());
+        }
+        self.read()
+    }
+
+    fn read(&self) -> Result<Keyring> {
+        let path = self.plain();
+        let Some(found) = path.metadata().map(Some).or_else(absent).map_err(cannot("read", &path))? else {
+            return Ok(Keyring::default());
+        };
+        check_private(&path, &found).map_err(KeyError::Denied)?;
+        keep_out_of_core_dumps();
+        // The parser's message would quote the file.
+        toml::from_slice(&fs::read(&path).map_err(cannot("read", &path))?).map_err(|_| {
+            KeyError::Damaged(format!(
+                "{} is damaged; move it away, and unless another host has the keys, run csnap key add",
+                path.display()
+            ))
+        })
+    }
+
+    pub fn update<T>(&self, change: impl FnOnce(&mut Keyring) -> T) -> Result<T> {
+        let _lock = self.lock()?;
+        let before = self.read()?;
+        let mut after = before.clone();
+        let result = change(&mut after);
+        if after != before {
+            self.write(&after, self.is_sealed())?;
+        }
+        Ok(result)
+    }
+
+    /// From now on, only this machine can decrypt the stored keyring.
+    pub fn seal(&self) -> Result<()> {
+        if self.in_memory.is_none() {
+            return Err(KeyError::Denied("only an installed host can seal its keys".to_owned()));
+        }
+        let (_lock, plain) = (self.lock()?, self.dir.join("keyring"));
+        self.write(&self.read()?, true)?;
+        fs::remove_file(&plain).map(Some).or_else(absent).map(drop).map_err(cannot("remove", &plain))
+    }
+
+    /// Also unseals the keyring.
+    fn lock(&self) -> Result<File> {
+        let (plain, credential) = (self.plain(), self.credential());
+        let lock = make_directory(&self.dir)
+            .and_then(|()| File::open(&self.dir))
+            .and_then(|dir| dir.lock().map(|()| dir));
+        let lock = lock.map_err(cannot("use", &self.dir))?;
+        if self.is_sealed() && !plain.exists() {
+            let text = fs::read(&credential).and_then(|sealed| systemd_creds("decrypt", &sealed));
+            self.write_plain(&plain, &text.map_err(cannot("unseal", &credential))?)?;
+        }
+        Ok(lock)
+    }
+
+    fn write(&self, keyring: &Keyring, is_sealed: bool) -> Result<()> {
+        let text = format!(
+            "# The master keys of csnap's encrypted volumes.\n{}",
+            toml::to_string(keyring).expect("plain values")
+        );
+        if is_sealed {
+            let credential = self.credential();
+            let sealed = systemd_creds("encrypt", text.as_bytes()).map_err(cannot("seal", &credential))?;
+            replace(&credential, sealed).map_err(cannot("write", &credential))?;
+        }
+        self.write_plain(&self.plain(), text.as_bytes())
+    }
+
+    fn write_plain(&self, path: &Path, text: &[u8]) -> Result<()> {
+        let owner = self.sockets.metadata().ok().map(|dir| dir.uid());
+        let made = make_directory(path.parent().expect("it has a directory"));
+        made.and_then(|()| replace_with(path, text, |draft| fchown(draft, owner, None)))
+            .map_err(cannot("write", path))
+    }
+}
+
+/// The daemons must be able to enter it, whatever the umask.
+fn make_directory(dir: &Path) -> io::Result<()> {
+    if dir.exists() {
+        return Ok(());
+    }
+    fs::create_dir_all(dir).and_then(|()| fs::set_permissions(dir, PermissionsExt::from_mode(0o755)))
+}
+
+fn absent<T>(error: io::Error) -> io::Result<Option<T>> {
+    if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) }
+}
+
+fn cannot(verb: &str, path: &Path) -> impl FnOnce(io::Error) -> KeyError {
+    move |error| KeyError::Denied(format!("cannot {verb} the master keys in {}: {error}", path.display()))
+}
+
+/// A keyring fits the pipe.
+fn systemd_creds(verb: &str, input: &[u8]) -> io::Result<Vec<u8>> {
+    keep_out_of_core_dumps();
+    let mut command = Command::new("systemd-creds");
+    command
+        .args([verb, "--name=csnap-keys", "-", "-"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let mut child = command.spawn().map_err(|error| io::Error::other(format!("systemd-creds: {error}")))?;
+    // If it has failed early, its own message says why.
+    let _ = child.stdin.take().expect("it is piped").write_all(input);
+    let output = child.wait_with_output()?;
+    let why = || io::Error::other(String::from_utf8_lossy(&output.stderr).trim().replace('\n', " "));
+    output.status.success().then(|| output.stdout.clone()).ok_or_else(why)
+}
