@@ -5,6 +5,7 @@
 //!
 //! The host daemon then corrects the members' record, which tells a reinstalled host where its replica is.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -87,9 +88,9 @@ pub async fn move_to(dir: &Path, to: &Path, consent: Consent) -> anyhow::Result<
         if is_only { Box::pin(job.copy()).await? } else { Box::pin(job.refill()).await? }
     }
     let _ = std::fs::remove_dir_all(job.drafts());
+    job.retire_old().await;
     job.manager.start_unless_running(&service.daemon()).await?;
     Box::pin(job.wait_until_complete()).await?;
-    job.retire_old().await;
     job.wait_until_recorded().await;
     Ok(Moved { node: job.local.node, from: job.from, to: job.to })
 }
@@ -123,19 +124,18 @@ impl Move {
         }
     }
 
-    /// Keeps any store from starting in the old directory. Its disk may be dead, or hang.
+    /// Keeps any store from starting in an old directory, whose disk may be dead, or hang. After an interruption, only the record has its name.
     async fn retire_old(&self) {
-        let old = Some(self.from.clone()).filter(|from| *from != self.to);
-        let set_aside = on_thread(|| {
-            old.filter(|old| replica_dir::has_replica(old))
-                .map(|old| replica_dir::set_aside(&old))
-                .transpose()
-        });
-        if !matches!(timeout(TELL_EVERY, set_aside).await, Ok(Ok(Ok(_)))) {
-            notice(format_args!(
-                "warning: the outdated replica is still in {}; delete it, or remove its disk",
-                self.from.display()
-            ));
+        let recorded = self.manager.dir_in(&self.record, &self.local.node, self.service).ok();
+        for old in BTreeSet::from_iter(recorded.into_iter().chain([self.from.clone()])) {
+            let (from, to) = (old.clone(), self.to.clone());
+            let retired = timeout(TELL_EVERY, on_thread(move || replica_dir::retire(&from, &to))).await;
+            if !matches!(retired, Ok(Ok(Ok(())))) {
+                notice(format_args!(
+                    "warning: the outdated replica is still in {}; delete it, or remove its disk",
+                    old.display()
+                ));
+            }
         }
     }
 

@@ -64,6 +64,14 @@ pub async fn run(token_file: &Path, root: Option<&Path>) -> anyhow::Result<(Name
         let has_others = record.members.iter().any(|(name, other)| *name != host.name && other.runs(service));
         if !has_others && !replica_dir::has_replica(&dir) {
             let pool = service.pool();
+            if let Some(new) = replica_dir::moved_to(&dir) {
+                fail!(
+                    NotFound,
+                    "the only replica of the pool {pool} has moved to {}, which the cluster has not recorded; mount that directory at {}",
+                    new.display(),
+                    dir.display()
+                );
+            }
             let give_up = if pool.is_first() {
                 "cluster recover".to_owned()
             } else {

@@ -24,6 +24,9 @@ const POOL_LABEL: &str = "user.csnap.pool";
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 const SET_ASIDE_PREFIX: &str = "replica-";
 
+/// In [`LOST_AND_FOUND`], a link to the directory that the replica has moved to.
+const MOVED_TO: &str = "moved-to";
+
 /// An empty store needs room to work.
 const NEW_STORE_MIB: u64 = 1024;
 
@@ -235,7 +238,26 @@ pub(crate) fn set_aside(dir: &Path) -> anyhow::Result<PathBuf> {
     Ok(target)
 }
 
+/// Sets the replica in `old` aside, because its store uses `new` now. The two may be names of one directory.
+pub(crate) fn retire(old: &Path, new: &Path) -> anyhow::Result<()> {
+    let identity = |dir: &Path| dir.metadata().map(|it| (it.dev(), it.ino())).ok();
+    if has_replica(old) && identity(old) != identity(new) {
+        set_aside(old)?;
+        let link = old.join(LOST_AND_FOUND).join(MOVED_TO);
+        let _ = std::fs::remove_file(&link);
+        std::os::unix::fs::symlink(new, link)?;
+    }
+    Ok(())
+}
+
+pub(crate) fn moved_to(dir: &Path) -> Option<PathBuf> {
+    dir.join(LOST_AND_FOUND).join(MOVED_TO).read_link().ok()
+}
+
 /// The replicas that were set aside in `dir`.
 pub(crate) fn kept_aside(dir: &Path) -> impl Iterator<Item = PathBuf> {
-    entries(&dir.join(LOST_AND_FOUND)).collect::<Vec<_>>().into_iter().filter(|kept| has_replica(kept))
+    entries(&dir.join(LOST_AND_FOUND))
+        .collect::<Vec<_>>()
+        .into_iter()
+        .filter(|kept| !kept.is_symlink() && has_replica(kept))
 }
