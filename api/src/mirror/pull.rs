@@ -14,6 +14,7 @@ use csnap_proto::{Name, Target, WallMillis};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::roles::clean_up_after_leavers;
 use super::runner::POLL_EVERY;
 use super::site;
 use super::transfer::{Paused, Transfers};
@@ -214,6 +215,7 @@ impl Round<'_> {
     async fn do_chores(&mut self, is_other_ending: bool) -> anyhow::Result<()> {
         if let Some(request) = chores::roles(self.name, &self.own, &self.other, is_other_ending) {
             self.session.done(request).await?;
+            Box::pin(clean_up_after_leavers(self.cluster, &mut self.session, self.name, &self.own.0)).await?;
             self.list_own().await?;
         }
         site::prune(&mut self.session, &source::released(&self.own)).await?;

@@ -15,6 +15,7 @@ use super::site;
 use super::status::{MirroredVolume, describe_promoted, is_handed_over};
 use crate::cluster::Cluster;
 use crate::consent::{Consent, Loss};
+use crate::delete::DeleteOptions;
 use crate::diff;
 use crate::error::{Code, Result, code_of, fail};
 use crate::session::{OWNERSHIP_ENDS_WITHIN, RETRY_PAUSE, Session, live};
@@ -68,7 +69,7 @@ impl Cluster {
     /// snapshots. Primaries lose the snapshots that were kept for the other site.
     pub async fn remove_mirror(&self, name: &Name, volumes: &[Name]) -> Result<()> {
         let mut command = Command { session: self.session().await?, name, named: volumes };
-        let done = Box::pin(command.remove()).await;
+        let done = Box::pin(command.remove(self)).await;
         command.session.finish(done).await
     }
 }
@@ -157,7 +158,7 @@ impl Command<'_> {
 
     async fn promote(&mut self, consent: Consent) -> anyhow::Result<Vec<MirroredVolume>> {
         let (name, mirror) = (self.name, site::mirror(&mut self.session, self.name).await?);
-        let mut volumes = self.chosen(false, |it| it.role() != Role::Excluded).await?;
+        let mut volumes = self.chosen(true, |it| it.role() != Role::Excluded).await?;
         volumes.retain(|it| it.role() != Role::Primary);
         let deleted = names(&Vec::from_iter(
             volumes.extract_if(.., |it| it.row.gone_ms.is_some() && self.named.is_empty()),
@@ -267,26 +268,12 @@ impl Command<'_> {
         Ok(names(&volumes).into_iter().zip(last.into_iter().map(std::result::Result::err)).collect())
     }
 
-    /// A snapshot that is being sent is free once the transfer has noticed the order.
-    async fn release_bases(&mut self) -> anyhow::Result<()> {
-        let until = Instant::now() + 5 * POLL_EVERY;
-        loop {
-            let own = site::volumes(&mut self.session, self.name, true).await?;
-            site::prune(&mut self.session, &source::released(&own)).await?;
-            let mut left = own.0.iter().filter(|it| it.role() == Role::Excluded).flat_map(|it| &it.snapshots);
-            if !left.any(|it| matches!(it.kind, Kind::Sent(_)) && !it.is_free) || Instant::now() > until {
-                return Ok(());
-            }
-            self.session.pause(POLL_EVERY / 2).await?;
-        }
-    }
-
-    async fn remove(&mut self) -> anyhow::Result<()> {
+    async fn remove(&mut self, cluster: &Cluster) -> anyhow::Result<()> {
         let (name, is_whole) = (self.name, self.named.is_empty());
         let mirror = site::edit(&mut self.session, name, |mirror| mirror.is_ending |= is_whole).await?;
-        let volumes = self.chosen(false, |_| true).await?;
+        let volumes = self.chosen(true, |_| true).await?;
         self.change(&volumes, Change::Exclude).await?;
-        self.release_bases().await?;
+        clean_up_after_leavers(cluster, &mut self.session, name, &volumes).await?;
         if !is_whole {
             return Ok(());
         }
@@ -305,6 +292,46 @@ impl Command<'_> {
             self.session.events.notice("if the other site still lists the mirror, remove it there too");
         }
         Ok(())
+    }
+}
+
+/// Deletes what the volumes that have left the mirror no longer need. `before` has them with their snapshots, and their former roles.
+pub(super) async fn clean_up_after_leavers(
+    cluster: &Cluster,
+    session: &mut Session,
+    name: &Name,
+    before: &[Volume],
+) -> anyhow::Result<()> {
+    let until = Instant::now() + 5 * POLL_EVERY;
+    let unfinished = Vec::from_iter(
+        before.iter().filter(|it| it.role().is_copy() && it.lacks_first_run()).map(|it| it.row.volume),
+    );
+    loop {
+        let mut leavers = site::volumes(session, name, true).await?;
+        leavers.0.retain(|it| it.role() == Role::Excluded);
+        site::prune(session, &source::released(&leavers)).await?;
+        // A snapshot that is being sent is free once the transfer has noticed the order.
+        let is_sent = leavers
+            .0
+            .iter()
+            .flat_map(|it| &it.snapshots)
+            .any(|it| matches!(it.kind, Kind::Sent(_)) && !it.is_free);
+        if is_sent && Instant::now() < until {
+            session.pause(POLL_EVERY / 2).await?;
+            continue;
+        }
+        for Volume { row, .. } in
+            leavers.0.iter().filter(|it| unfinished.contains(&it.row.volume) && it.lacks_first_run())
+        {
+            if let Err(error) = cluster.delete_volume(&row.name, &DeleteOptions::new().recursive(true)).await
+            {
+                session.events.notice(&format!(
+                    "warning: {} is an incomplete copy, and was not deleted: {error}",
+                    row.name
+                ));
+            }
+        }
+        return Ok(());
     }
 }
 

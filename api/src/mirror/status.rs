@@ -139,10 +139,14 @@ pub(super) fn is_handed_over(volume: &Volume) -> bool {
         || !state.is_seeded_only && state.base.is_some_and(|base| state.role.is_final(base))
 }
 
-/// As it would be promoted. A copy that is resyncing goes on from what this site wrote last.
+/// As it would be promoted. A copy that is resyncing goes on from what this site wrote last, and lacks all that the other site has written
+/// since their last run. `volume` has its snapshots.
 pub(super) fn describe_promoted(mirror: &wire::Mirror, volume: &Volume) -> Option<MirroredVolume> {
     let mut volume = volume.clone();
-    volume.row.state.is_seeded_only &= !volume.role().is_copy();
+    let (row, last_run) = (&mut volume.row, volume.snapshots.iter().rfind(|it| it.kind.is_of_run()));
+    if row.state.role.is_copy() && std::mem::take(&mut row.state.is_seeded_only) {
+        row.base.iter_mut().zip(last_run).for_each(|((_, taken), run)| *taken = run.created);
+    }
     describe(mirror, &volume)
 }
 

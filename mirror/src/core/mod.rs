@@ -61,6 +61,11 @@ impl Volume {
             .find_map(|it| if let Kind::Sent(run) = it.kind { Some((run, it)) } else { None })
     }
 
+    /// Of a copy: it has at most older snapshots of its primary, and nothing of a run.
+    pub fn lacks_first_run(&self) -> bool {
+        self.row.state.base.is_none() && !self.snapshots.iter().any(|it| it.kind.is_of_run())
+    }
+
     /// The newest of its snapshots of runs that the other site has too.
     pub fn common_run(&self, other: &Self) -> Option<&SnapshotRow> {
         self.snapshots.iter().rfind(|it| it.kind.is_of_run() && other.find(it.token).is_some())

@@ -374,7 +374,8 @@ impl Mirrored {
             (Role::Primary | Role::Demoted { .. }, Partner::Primary)
                 | (Role::Demoted { .. }, Partner::Demoted)
         );
-        Self { role, is_contested, ..self.clone() }
+        let base = self.base.filter(|_| role.is_copy() || partner != Partner::Gone);
+        Self { role, base, is_contested, ..self.clone() }
     }
 }
 

@@ -36,7 +36,7 @@ impl Sites {
     }
 
     fn json(&self, host: &str, line: &str) -> Value {
-        serde_json::from_str(&self.must(host, &format!("--json {line}"))).unwrap()
+        serde_json::from_str(&self.must(host, &format!("--json {line}"))).expect("JSON")
     }
 
     fn pair(&self, options: &str) {
@@ -46,7 +46,7 @@ impl Sites {
 
     fn row(&self, host: &str, volume: &str) -> Value {
         let Ok(list) = self.0.csnap(host, "--json mirror list") else { return Value::Null };
-        let list: Value = serde_json::from_str(&list).unwrap();
+        let list: Value = serde_json::from_str(&list).expect("JSON");
         list[0]["volumes"]
             .as_array()
             .into_iter()
@@ -75,7 +75,7 @@ impl Sites {
             row = self.row(host, volume);
             row["lag_seconds"].as_f64().is_some_and(|lag| lag + 0.5 < waited)
         });
-        row["snapshot"].as_str().unwrap().to_owned()
+        row["snapshot"].as_str().expect("a name").to_owned()
     }
 
     fn assert_same(&self, (host, target): (&str, &str), (other_host, other): (&str, &str)) {
@@ -89,7 +89,7 @@ impl Sites {
     }
 
     fn snapshots(&self, host: &str, volume: &str) -> usize {
-        self.json(host, &format!("snapshot list {volume}")).as_array().unwrap().len()
+        self.json(host, &format!("snapshot list {volume}")).as_array().expect("a list").len()
     }
 }
 
@@ -201,6 +201,12 @@ fn the_sites_switch_and_fail_over_with_either_layout() {
     sites.must("n1", "mirror demote dr");
     sites.must("n2", "mirror promote dr");
     sites.wait_for("n1", "vm-flat", "role", "copy");
+    sites.must("n1", "mirror set dr --every 1s --keep 20");
+    sites.must("n2", "mirror remove dr vm-thin");
+    wait_until("the first site has taken it out", || sites.row("n1", "vm-thin").is_null());
+    sites.must("n1", "volume rename vm-thin former");
+    sites.must("n2", "mirror set dr vm-* vm-thin");
+    sites.wait_for("n1", "vm-thin", "state", "ok");
     sites.must("n3", "cluster init --pool third --out ca3 n3=10.77.0.3");
     sites.must("n3", "cluster install ca3/n3.bundle --root n3");
     write_secret(&sites.0.root("token"), &sites.must("n1", "mirror token dr"));
@@ -248,6 +254,31 @@ fn a_transfer_resumes_after_a_restart_and_waits_for_space() {
     std::thread::sleep(Duration::from_secs(3));
     sites.must("n2", "mirror promote dr vm-1 --force");
     sites.0.stop(&["n2"]);
+}
+
+#[test]
+fn a_rebuilt_site_starts_anew_and_an_end_leaves_no_part_of_a_copy() {
+    let sites = Sites::start(Hosts::new("rebuilt"), "--pool second");
+    sites.must("n1", "volume create vm-1 --size 8M");
+    sites.must("n1", "snapshot create vm-1@empty");
+    std::fs::write(sites.0.root("data"), noise(1, 8 << 20)).unwrap();
+    must("nbdcopy", &["--flush", path(&sites.0.root("data")), sites.must("n1", "attach vm-1").trim()]);
+    sites.pair("--every 1h");
+    sites.wait_for("n2", "vm-1", "state", "ok");
+    sites.must("n1", "mirror demote dr");
+    sites.0.stop(&["n2"]);
+
+    sites.must("n3", "cluster init --pool third --out ca3 n3=10.77.0.3");
+    sites.must("n3", "cluster install ca3/n3.bundle --root n3");
+    write_secret(&sites.0.root("token"), &sites.must("n1", "mirror token dr"));
+    sites.must("n3", "mirror add dr token --every 1h --rate 32K");
+    assert_eq!(sites.row("n1", "vm-1")["state"], "first-copy");
+    wait_until("the older snapshot has arrived", || sites.row("n3", "vm-1")["progress"].is_object());
+    assert_eq!(sites.snapshots("n3", "vm-1"), 1);
+    sites.must("n3", "mirror remove dr");
+    assert_eq!(sites.json("n3", "volume list"), json!([]));
+    wait_until("the first site has ended the mirror", || sites.json("n1", "mirror list") == json!([]));
+    assert_eq!(sites.snapshots("n1", "vm-1"), 1);
 }
 
 #[test]

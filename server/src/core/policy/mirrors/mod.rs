@@ -15,7 +15,7 @@ mod rows;
 use std::collections::BTreeSet;
 
 use csnap_proto::message::mirror::{
-    Change, Kind, MIRRORS_MAX, Mirror, MirrorReply, MirrorRequest, Mirrored, RUN_VOLUMES_MAX, Role,
+    Change, Kind, MIRRORS_MAX, Mirror, MirrorReply, MirrorRequest, Mirrored, Partner, RUN_VOLUMES_MAX, Role,
     VOLUMES_MAX,
 };
 use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
@@ -161,6 +161,14 @@ impl<'a> View<'a> {
             records.extend(self.change(volume, Change::Exclude)?);
             records.push(Record::Policy(PolicyRecord::Mirrored(volume, None)));
         }
+        // A site that was rebuilt has none of the bases.
+        let has_new_peer =
+            mirror.zip(mirrors.get(name)).is_some_and(|(new, old)| new.peer_key != old.peer_key);
+        for (volume, _) in self.members(name).filter(|(volume, it)| {
+            has_new_peer && it.role.is_source() && self.turn.check_not_deleted(*volume).is_ok()
+        }) {
+            records.extend(self.change(volume, Change::Saw(Partner::Gone))?);
+        }
         let version = replaces.map_or(0, |version| version.wrapping_add(1));
         let mirror = mirror.map(|it| Box::new(Mirror { version, ..it.clone() }));
         records.push(Record::Policy(PolicyRecord::Mirror(name.clone(), mirror)));
@@ -171,7 +179,9 @@ impl<'a> View<'a> {
         let (turn, mirror) = (self.turn, self.mirror(name)?);
         let patterns = Vec::from_iter(mirror.patterns.iter().map(|text| WildMatch::new(text)));
         let joins = |of: &&Volume| {
-            mirror.picks_up_from.is_some_and(|from| of.created >= from && !mirror.is_ending)
+            let is_named = mirror.patterns.iter().any(|text| text == of.name.as_str());
+            mirror.picks_up_from.is_some_and(|from| is_named || of.created >= from)
+                && !mirror.is_ending
                 && patterns.iter().any(|pattern| pattern.matches(of.name.as_str()))
                 && turn.role(of.id).is_none()
                 && turn.check_not_deleted(of.id).is_ok()
