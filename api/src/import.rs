@@ -123,7 +123,13 @@ impl Cluster {
                 Some(_) if matches!(options.keying, Keying::None) => {
                     fail!(Invalid, "{} is encrypted, and stays so", path.display())
                 }
-                Some(key) => options.clone().keying(Some(key)).format(Format::Raw),
+                Some(key) => {
+                    if options.sector_bytes.is_none() {
+                        keys::check_opens(&session, &key)
+                            .context("cannot detect the sector size, so give --sector-size")?;
+                    }
+                    options.clone().keying(Some(key)).format(Format::Raw)
+                }
                 None => options.clone(),
             };
             let mut import = Import::begin(&mut session, name, &options).await?;

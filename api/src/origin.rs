@@ -81,7 +81,9 @@ impl Cluster {
         path: &Path,
         options: &VolumeOptions,
     ) -> Result<VolumeInfo> {
-        if options.layout == Some(Layout::Thin) {
+        if crate::keys::of_image(path).with_context(|| path.display().to_string())?.is_some() {
+            fail!(Invalid, "{} is encrypted, and cannot be adopted; copy it with --from", path.display());
+        } else if options.layout == Some(Layout::Thin) {
             fail!(
                 Invalid,
                 "--origin requires the in-place layout; use --from to copy the image into a thin volume"

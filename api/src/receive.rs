@@ -201,9 +201,13 @@ async fn receive_new(
         ));
     }
     let mut draft = if *resumable {
-        let mut draft =
-            Draft::open(session, &Draft::name_for(RECEIVING, name, header.snapshot.token.0), name, shape)
-                .await?;
+        let mut draft = Draft::open(
+            (cluster, session),
+            &Draft::name_for(RECEIVING, name, header.snapshot.token.0),
+            name,
+            shape,
+        )
+        .await?;
         draft.keep(session).await?;
         draft
     } else {

@@ -12,6 +12,7 @@ mod transfer;
 use std::collections::BTreeMap;
 
 use anyhow::Context;
+use csnap_admin::text;
 use csnap_backup::shell::millis;
 use csnap_proto::message::label::{FIRST_ID, KEEP, PENDING, RECEIVED, RESERVED, RESTORED, SECTOR};
 use csnap_proto::{Name, RequestToken, TRANSIT_PREFIX, Target};
@@ -117,7 +118,16 @@ impl Cluster {
 
     /// Replaces a detached volume by an encrypted copy, in the way of [`Self::move_volume`]. The pool needs room for both.
     pub async fn encrypt_volume(&self, name: &Name) -> Result<Volume> {
+        let is_clone =
+            |it: &Volume| !it.is_encrypted && it.clone_of.as_ref().is_some_and(|of| of.volume == *name);
+        let clones = Vec::from_iter(self.volumes().await?.into_iter().filter(is_clone).map(|it| it.name));
         Box::pin(Move::new(self, self, name)?.run()).await?;
+        if !clones.is_empty() {
+            let clones = text::some_names(&clones);
+            self.events.notice(&format!(
+                "warning: the pool keeps plaintext of {name} for its clones; encrypt or delete {clones}"
+            ));
+        }
         self.volume(name).await
     }
 
@@ -207,6 +217,13 @@ impl<'a> Move<'a> {
         self.transit != self.arrival
     }
 
+    fn failure(&self) -> String {
+        match self.is_within_pool() {
+            true => format!("{} was not encrypted", self.name),
+            false => format!("{} was not moved to the pool {}", self.name, self.to.pool_name()),
+        }
+    }
+
     async fn run(&self) -> anyhow::Result<()> {
         let Self { from, to, name, transit, arrival } = self;
         from.discard(&self.replaced()).await?;
@@ -253,7 +270,7 @@ impl<'a> Move<'a> {
             Err(error) if code_of(&error) == Code::NoSpace && from.find_volume(name).await?.is_some() => {
                 to.discard(arrival).await?;
                 from.delete_markers(name).await?;
-                Err(error.context(format!("{name} was not moved to the pool {}", to.pool_name())))
+                Err(error.context(self.failure()))
             }
             Err(error) => Err(error),
         }
@@ -265,7 +282,7 @@ impl<'a> Move<'a> {
         for _ in 0..PASSES_MAX {
             let draft: Option<Draft> = match Box::pin(self.transfer(session)).await {
                 Err(error) if code_of(&error) != Code::NoSpace => {
-                    return Err(error.context(format!("{name} was not moved; repeat the command")));
+                    return Err(error.context(format!("{}; repeat the command", self.failure())));
                 }
                 copied => copied?,
             };
@@ -367,7 +384,7 @@ impl<'a> Move<'a> {
             Some(owner) => ![PENDING, PIN].contains(&owner),
             None => {
                 [RECEIVED, SECTOR, FIRST_ID].contains(&key)
-                    || repo::is_last_backup(key)
+                    || repo::is_about_backups(key)
                     || !key.starts_with(RESERVED)
             }
         };

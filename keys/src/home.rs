@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 
 use csnap_transport::file::{replace, replace_with};
 use csnap_transport::secret::check_private;
+use nix::unistd::User;
 
 use crate::{KeyError, Keyring, Result, keep_out_of_core_dumps};
 
@@ -16,7 +17,7 @@ pub struct Home {
     dir: PathBuf,
     /// Only an installed host has a place for the plain copy of a sealed keyring.
     in_memory: Option<PathBuf>,
-    /// It belongs to the daemons' user.
+    /// Unless the package is installed, it belongs to the daemons' user.
     sockets: PathBuf,
 }
 
@@ -118,7 +119,13 @@ impl Home {
     }
 
     fn write_plain(&self, path: &Path, text: &[u8]) -> Result<()> {
-        let owner = self.sockets.metadata().ok().map(|dir| dir.uid());
+        // Early in a boot, the sockets' directory is missing.
+        let of_package = || Some(User::from_name("csnap").ok()??.uid.as_raw());
+        let owner = (self.sockets == Path::new("/run/csnap")).then(of_package).flatten().or(self
+            .sockets
+            .metadata()
+            .ok()
+            .map(|dir| dir.uid()));
         let made = make_directory(path.parent().expect("it has a directory"));
         made.and_then(|()| replace_with(path, text, |draft| fchown(draft, owner, None)))
             .map_err(cannot("write", path))

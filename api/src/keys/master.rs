@@ -8,17 +8,18 @@ use std::io::{ErrorKind, Read, Write};
 use std::path::Path;
 
 use anyhow::Context;
+use csnap_admin::installed::Installed;
 use csnap_backup::format::{lock, unlock};
 use csnap_backup::shell::System;
 use csnap_keys::{Home, KeyId, KeyLabel, Keyring, Root, Secret, Standing, pool};
 use csnap_proto::Name;
 use csnap_proto::message::label::KEY;
 
-use super::{Keying, coded, newest_root, of_image, open_pool, require_feature};
+use super::{Keying, coded, label_of, newest_root, of_image, open_pool, require_feature};
 use crate::cluster::Cluster;
 use crate::error::{Result, fail};
 use crate::session::Session;
-use crate::{MirrorRole, Volume, mirror};
+use crate::{MirrorRole, Volume, mirror, trash};
 
 /// The first line of the operator's copy, before the key's id.
 const TITLE: &str = "csnap master key ";
@@ -33,7 +34,7 @@ pub struct MasterKey {
     pub id: String,
     /// What it is to this host.
     pub state: MasterKeyState,
-    /// The number of volumes in all pools that it opens.
+    /// The number of volumes in all pools that it opens, with those in the trash.
     pub volumes: usize,
 }
 
@@ -55,18 +56,33 @@ pub enum MasterKeyState {
 /// A pool's roots, each with the volumes that need it.
 type Census = Vec<(Root, Vec<Name>)>;
 
-async fn census(session: &Session, volumes: &[Volume]) -> anyhow::Result<Census> {
-    let root_of = |volume: &Volume| Some(volume.labels.get(KEY)?.parse::<KeyLabel>().ok()?.root);
-    let users = |id| volumes.iter().filter(|it| root_of(it) == Some(id)).map(|it| it.name.clone()).collect();
+/// Encrypted volumes, each with the label of its key.
+type Users = Vec<(Name, String)>;
+
+fn users_among<'a>(volumes: impl IntoIterator<Item = &'a Volume>) -> Users {
+    volumes.into_iter().filter_map(|it| Some((it.name.clone(), it.labels.get(KEY)?.clone()))).collect()
+}
+
+async fn with_trash(session: &mut Session, mut users: Users) -> anyhow::Result<Users> {
+    for entry in trash::list(session).await? {
+        users.extend(label_of(session, entry.volume).await?.map(|label| (entry.name, label)));
+    }
+    Ok(users)
+}
+
+async fn census(session: &Session, users: &Users) -> anyhow::Result<Census> {
+    let has_root = |label: &str, id| label.parse::<KeyLabel>().is_ok_and(|label| label.root == id);
+    let users =
+        |id| users.iter().filter(|(_, label)| has_root(label, id)).map(|(name, _)| name.clone()).collect();
     let roots = pool::roots(&open_pool(session).await?.storage).await.map_err(coded)?;
     Ok(roots.into_iter().map(|root| (root.clone(), users(root.id))).collect())
 }
 
 /// A second site may hold copies without their key.
-fn without_copies(volumes: &[Volume], mirrors: &[crate::Mirror]) -> Vec<Volume> {
+fn without_copies(volumes: &[Volume], mirrors: &[crate::Mirror]) -> Users {
     let copies = mirrors.iter().flat_map(|it| &it.volumes).filter(|it| it.role == MirrorRole::Copy);
     let copies = BTreeSet::from_iter(copies.map(|it| &it.name));
-    volumes.iter().filter(|it| it.is_encrypted && !copies.contains(&it.name)).cloned().collect()
+    users_among(volumes.iter().filter(|it| !copies.contains(&it.name)))
 }
 
 /// The master keys that guests of this pool need, each with its volumes.
@@ -100,6 +116,9 @@ impl Cluster {
     }
 
     fn update_keyring<T>(&self, change: impl FnOnce(&mut Keyring) -> T) -> anyhow::Result<T> {
+        if Installed::running_in(self.dir()).is_some_and(|host| host.is_witness()) {
+            fail!(Invalid, "this host is a witness, which holds no key; run the command on a server");
+        }
         self.key_home().update(change).map_err(coded)
     }
 
@@ -107,8 +126,9 @@ impl Cluster {
         let mut all = Vec::new();
         for pool in self.pools() {
             let count = async {
-                let (volumes, session) = (pool.volumes().await?, pool.session().await?);
-                let found = census(&session, &volumes).await;
+                let (users, mut session) = (users_among(&pool.volumes().await?), pool.session().await?);
+                let users = with_trash(&mut session, users).await?;
+                let found = census(&session, &users).await;
                 anyhow::Ok(session.finish(found).await?)
             };
             all.extend(count.await.with_context(|| format!("the pool {}", pool.pool_name()))?);
@@ -237,7 +257,11 @@ impl Cluster {
             let secret = Secret::new(unlock((rest.join("\n") + "\n").as_bytes(), passphrase)?);
             let id = secret.id().to_string();
             self.update_keyring(|keyring| {
-                if keyring.current().is_none() { keyring.make_current(secret) } else { keyring.add(secret) }
+                if keyring.current().is_some() {
+                    return keyring.add(secret);
+                }
+                keyring.make_current(secret);
+                self.events.notice(&format!("{id} is now the cluster's own key; if it is an old one, add the newest too, and run csnap key change"));
             })?;
             anyhow::Ok(id)
         };
@@ -256,7 +280,9 @@ impl Cluster {
             Some(key) if key.state != MasterKeyState::Added => {
                 fail!(Invalid, "{id} is the cluster's own key; run csnap key change")
             }
-            Some(key) if key.volumes > 0 => fail!(Busy, "volumes need the key {id}; see csnap key list"),
+            Some(key) if key.volumes > 0 => {
+                fail!(Busy, "volumes need the key {id}; see csnap key list, which counts the trash too")
+            }
             Some(_) => Ok(self.update_keyring(|keyring| keyring.retire(id.parse().expect("it was listed")))?),
         }
     }
@@ -341,6 +367,7 @@ async fn rewrap(
     current: &Secret,
 ) -> anyhow::Result<()> {
     let (pool, volumes) = (open_pool(session).await?, without_copies(volumes, &mirror::list(session).await?));
+    let volumes = with_trash(session, volumes).await?;
     pool::newest(&pool.storage, pool.toml.id, Some(current)).await.map_err(coded)?;
     for (root, users) in census(session, &volumes).await? {
         let is_taken_over =

@@ -77,6 +77,16 @@ impl Keying {
         }
     }
 
+    /// Whether a volume with this label may have been created so.
+    pub(crate) fn allows(&self, label: Option<&str>) -> bool {
+        match self {
+            Self::Usual => true,
+            Self::New => label.is_some(),
+            Self::None => label.is_none(),
+            Self::Same(key) => label == Some(&key.label.to_string()),
+        }
+    }
+
     /// The label for a new volume, if it needs one. The pool has the key's root afterwards.
     pub(crate) async fn label(
         &self,
@@ -161,13 +171,21 @@ pub(crate) async fn attach_unlocked(
     Ok(volume)
 }
 
+pub(crate) fn check_opens(session: &Session, key: &VolumeKey) -> anyhow::Result<()> {
+    key.open(&home(session).load().map_err(coded)?).map(drop).map_err(coded)
+}
+
 fn key_file_of(image: &Path) -> PathBuf {
     image.with_added_extension("key")
 }
 
 /// The key of an image that `csnap salvage` has written.
 pub(crate) fn of_image(image: &Path) -> anyhow::Result<Option<VolumeKey>> {
-    if image.extension() != Some(CIPHERTEXT.as_ref()) {
+    if image.with_extension("").extension() == Some(CIPHERTEXT.as_ref())
+        && ["gz", "xz", "zst", "bz2", "lz4"].iter().any(|it| image.extension() == Some(it.as_ref()))
+    {
+        fail!(Invalid, "it is an encrypted image; unpack it beside its .{CIPHERTEXT}.key file first");
+    } else if image.extension() != Some(CIPHERTEXT.as_ref()) {
         return Ok(None);
     }
     let file = key_file_of(image);

@@ -52,7 +52,7 @@ impl Move<'_> {
         let volume = source.volume(name).await?;
         from.create_snapshots(&[format!("{name}@{MARKER}{}", volume.epoch).parse()?]).await?;
         let all = from.snapshot_tree(name).await?;
-        let copied = self.keep_common_snapshots(&all).await?;
+        let mut copied = self.keep_common_snapshots(&all).await?;
         let key = keys::of(&mut source, volume.id).await?;
         let (is_plain, usual) =
             (key.is_none(), if self.is_within_pool() { Keying::New } else { Keying::Usual });
@@ -61,7 +61,10 @@ impl Move<'_> {
             .chunk_bytes(volume.chunk.bytes())
             .sector_bytes(sector::of_object(&mut source, (volume.id, None)).await?);
         let size_bytes = all.first().map_or(volume.size_bytes, |first| first.0.size_bytes);
-        let draft = Draft::open(target, arrival, name, Shape { size_bytes, options, parent: None }).await?;
+        let draft =
+            Draft::open((self.to, target), arrival, name, Shape { size_bytes, options, parent: None })
+                .await?;
+        copied.retain(|_| draft.is_resumed);
         let encrypts = is_plain && keys::label_of(target, draft.id).await?.is_some();
         let missing = &all[copied.len()..];
         let mut transfer = Transfer { source, target, volume, room, draft, copied, content: None, encrypts };

@@ -143,7 +143,7 @@ impl Repository {
     }
 
     fn key_of_consent(&self) -> String {
-        format!("csnap/plaintext/{}", self.core.key().id())
+        format!("{}{}", state::PLAINTEXT, self.core.key().id())
     }
 
     /// The encrypted volumes that would be stored without encryption, and for which nobody has accepted that.

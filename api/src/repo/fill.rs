@@ -50,6 +50,13 @@ struct Fill<'a> {
 impl Repository {
     pub(super) async fn fill(&self, chain: &Chain<'_>, parent: Option<&Present<'_>>) -> anyhow::Result<()> {
         let what = format!("cannot restore {}", target_of(chain.newest().image));
+        // A clone has the key of its parent, or none.
+        let parent = match parent {
+            Some((_, of)) if is_encrypted(chain)? && !self.cluster.volume(&of.volume).await?.is_encrypted => {
+                None
+            }
+            parent => parent,
+        };
         let mut fill = Box::pin(Fill::open(self, chain, parent)).await.context(what.clone())?;
         let filled = Box::pin(fill.run(chain, parent.map(|(found, _)| *found))).await;
         fill.session.close().await;
@@ -68,6 +75,11 @@ impl Repository {
     }
 }
 
+/// The older images may be from before the volume was encrypted.
+fn is_encrypted(chain: &Chain<'_>) -> anyhow::Result<bool> {
+    chain.images.iter().try_fold(false, |is_any, it| Ok(is_any || Properties::of(it.image)?.encrypted))
+}
+
 impl<'a> Fill<'a> {
     /// Creates the draft of exactly this restore, or takes over that of an interrupted one.
     async fn open(
@@ -79,14 +91,14 @@ impl<'a> Fill<'a> {
         let tokens =
             chain.images.iter().chain(parent.map(|(found, _)| found)).flat_map(|it| it.image.token.0);
         let (name, first) = (Draft::name_for("restoring", &chain.name, tokens), chain.images[0].image);
-        let Properties { thin, chunk_bytes, sector_bytes, encrypted, .. } = Properties::of(first)?;
+        let Properties { thin, chunk_bytes, sector_bytes, .. } = Properties::of(first)?;
         let options = VolumeOptions::new()
             .layout(if thin { Layout::Thin } else { Layout::InPlace })
             .chunk_bytes(chunk_bytes)
             .sector_bytes(sector_bytes)
-            .encrypted(encrypted.then_some(true));
+            .encrypted(is_encrypted(chain)?.then_some(true));
         let shape = Shape { size_bytes: first.size_bytes, options, parent: parent.map(|(_, of)| of.clone()) };
-        let draft = Draft::open(&mut session, &name, &chain.name, shape).await?;
+        let draft = Draft::open((&repository.cluster, &mut session), &name, &chain.name, shape).await?;
         let newest = chain.newest().image;
         let had_own = Properties::of(newest)?.schedule.is_some_and(|it| !is_pattern(&it.of));
         let needs_own_schedule = had_own && !chain.is_under_own_name();

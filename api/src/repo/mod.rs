@@ -35,5 +35,5 @@ pub use self::health::LastVerification;
 pub(crate) use self::properties::source_of;
 pub use self::restore::{RestoreAllOptions, RestoreOptions, Restored};
 pub use self::settings::Location;
-pub(crate) use self::state::is_last_backup;
+pub(crate) use self::state::is_about_backups;
 pub use self::state::{LastBackup, RunningBackup};

@@ -28,9 +28,12 @@ pub(super) fn last_id_key(repository: &Key) -> String {
     format!("csnap/backup-id/{:.16}", repository.id())
 }
 
-/// Whether a label says which backup of its volume is the last in a repository.
-pub(crate) fn is_last_backup(key: &str) -> bool {
-    key.starts_with(LAST) || key.starts_with("csnap/backup-id/")
+/// With the id of a repository that has no encryption: the operator has accepted that for this encrypted volume.
+pub(super) const PLAINTEXT: &str = "csnap/plaintext/";
+
+/// Whether a label says which backup of its volume is the last in a repository, or allows the next.
+pub(crate) fn is_about_backups(key: &str) -> bool {
+    [LAST, "csnap/backup-id/", PLAINTEXT].iter().any(|prefix| key.starts_with(prefix))
 }
 
 /// The repository and the time of the last run of the schedule that was backed up.

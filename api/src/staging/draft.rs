@@ -15,6 +15,7 @@ use crate::create::{VolumeOptions, create};
 use crate::delete::DeleteOptions;
 use crate::error::{Result, fail, unless_missing};
 use crate::import::hidden;
+use crate::keys;
 use crate::label::{self, Labels};
 use crate::session::Session;
 use crate::stream::Identity;
@@ -25,6 +26,15 @@ pub(crate) struct Shape {
     pub(crate) options: VolumeOptions,
     /// The draft is a clone of this snapshot.
     pub(crate) parent: Option<Target>,
+}
+
+impl Shape {
+    async fn allows_key_of(&self, session: &mut Session, draft: VolumeId) -> anyhow::Result<bool> {
+        let label = keys::label_of(session, draft).await?;
+        let Some(parent) = &self.parent else { return Ok(self.options.keying.allows(label.as_deref())) };
+        let parent = session.volume(&parent.volume).await?.id;
+        Ok(keys::label_of(session, parent).await? == label)
+    }
 }
 
 pub(crate) struct Draft {
@@ -56,25 +66,25 @@ impl Draft {
         Ok(Self { name, id, labels: Labels::new(), is_kept: false, is_resumed: false, final_name })
     }
 
-    /// Creates the draft `name`, or takes over that of an interrupted command.
+    /// Creates the draft `name`, or takes over that of an interrupted command. One with another key is of no use, and is replaced.
     pub(crate) async fn open(
-        session: &mut Session,
+        (cluster, session): (&Cluster, &mut Session),
         name: &Name,
         final_name: &Name,
         shape: Shape,
     ) -> anyhow::Result<Self> {
-        let mut draft = match unless_missing(session.volume(name).await, true)? {
-            None => Self::temporary(session, name, shape).await?,
-            Some(earlier) => {
-                if let Some(by) = earlier.attached.iter().find(|by| by.snapshot.is_none()) {
-                    fail!(
-                        Busy,
-                        "process {} on node {node} is already writing {final_name}; wait for it, or if that node is lost, \
-                         power it off and run csnap node fence {node} --fenced",
-                        by.pid,
-                        node = by.node
-                    );
-                }
+        let earlier = unless_missing(session.volume(name).await, true)?;
+        if let Some(by) = earlier.iter().flat_map(|it| &it.attached).find(|by| by.snapshot.is_none()) {
+            fail!(
+                Busy,
+                "process {} on node {node} is already writing {final_name}; wait for it, or if that node is lost, \
+                 power it off and run csnap node fence {node} --fenced",
+                by.pid,
+                node = by.node
+            );
+        }
+        let mut draft = match earlier {
+            Some(earlier) if shape.allows_key_of(session, earlier.id).await? => {
                 let (name, final_name) = (name.clone(), name.clone());
                 Self {
                     name,
@@ -84,6 +94,12 @@ impl Draft {
                     is_resumed: true,
                     final_name,
                 }
+            }
+            unfit => {
+                if unfit.is_some() {
+                    Box::pin(cluster.discard(name)).await?;
+                }
+                Self::temporary(session, name, shape).await?
             }
         };
         draft.final_name = final_name.clone();

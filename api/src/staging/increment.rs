@@ -208,8 +208,13 @@ impl Increment<'_> {
     async fn receive_in_clone(&self, session: &mut Session, stream: &mut Incoming) -> anyhow::Result<()> {
         let (name, size_bytes) = (self.name(), self.header.size_bytes);
         let shape = Shape { size_bytes, options: VolumeOptions::new(), parent: Some(self.base.clone()) };
-        let mut draft =
-            Draft::open(session, &Draft::name_for(RECEIVING, name, self.token.0), name, shape).await?;
+        let mut draft = Draft::open(
+            (self.cluster, session),
+            &Draft::name_for(RECEIVING, name, self.token.0),
+            name,
+            shape,
+        )
+        .await?;
         let staged = async {
             let writer =
                 Writer::open(session, &draft.name, size_bytes, &self.room).await?.comparing(draft.is_resumed);

@@ -150,6 +150,20 @@ subtest 'copy, export and import' => sub {
     is_deeply listed('one', 111), [], 'the refused import leaves nothing';
 };
 
+subtest 'encryption' => sub {
+    my $plain = pve(vdisk_create_base => allocate(120));
+    local Lab::config()->{ids}{one}{'csnap-encrypt'} = 1;
+    like refusal(vdisk_alloc => 'one', 121, 'raw', undef, 4), qr/key init/, 'it needs a master key';
+    my $work = Lab::work();
+    run('sh', '-c', "umask 077; echo correct horse >$work/passphrase");
+    run(qw(csnap --dir), "$work/cluster", qw(key init --out), "$work/key", '--passphrase-file', "$work/passphrase");
+    my $disk = allocate(121);
+    fill($disk, 3);
+    ok holds(pve(vdisk_clone => pve(vdisk_create_base => $disk), 122), 3), 'a linked clone has the data';
+    ok csnap(qw(volume show lab.vm-122-disk-0))->{encrypted}, 'it is encrypted';
+    like refusal(vdisk_clone => $plain, 123), qr/volume encrypt/, 'an unencrypted template is not cloned';
+};
+
 subtest 'a cluster that is down' => sub {
     Lab::stop();
     for my $poll (qw(status list_images)) {

@@ -233,6 +233,11 @@ impl<S: Storage> Salvage<S> {
         if let Some(why) = self.unread_notes.get(&image.volume).filter(|_| image.epoch.is_none()) {
             copier.doubt(format!("the last writes may be missing: {why}"));
         }
+        let is_unknown = self.guessed.contains(&image.volume)
+            && self.state.as_ref().is_none_or(|state| state.volume(image.volume).is_none());
+        if is_unknown && self.storage.stat(names::KEYS).await.is_ok() {
+            copier.doubt("if it was encrypted, this is ciphertext, and its key was lost with the journal and the catalogue");
+        }
         match (image.source, &self.state) {
             (Source::State, Some(state)) => {
                 if !self.is_journal_whole {

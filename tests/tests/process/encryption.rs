@@ -1,5 +1,6 @@
 //! Encrypted volumes, their keys, and what reaches the disks.
 
+use std::fs::File;
 use std::path::Path;
 
 use super::cluster::{Cluster, wait_until};
@@ -148,6 +149,9 @@ fn no_feature_leaves_plaintext_and_another_implementation_reads_a_salvaged_volum
         must("/usr/bin/python3", &["-c", DECRYPT, path(&key), path(&image), path(&plain)]);
         assert!(std::fs::read(plain).unwrap() == expected);
         cluster.up_with(pool);
+        cluster.refuses("volume create back --origin %/salvaged/v.xts", "is encrypted");
+        must("gzip", &["-k", path(&image)]);
+        cluster.refuses("volume create back --from %/salvaged/v.xts.gz", "unpack it");
         cluster.must("volume create back --from %/salvaged/v.xts");
         assert!(content(&cluster, "back") == expected);
     }
@@ -210,8 +214,12 @@ fn after_a_change_only_the_new_key_opens_the_pool() {
     .unwrap();
     write_secret(&cluster.scratch().join("wrong"), "wrong");
     cluster.refuses("key add %/new.key --passphrase-file %/wrong", "the passphrase is wrong");
-    cluster.must("key add %/new.key PASS");
+    let added: serde_json::Value =
+        serde_json::from_str(&cluster.must("--json key add %/new.key PASS")).unwrap();
     assert!(content(&cluster, "v@a")[..4096] == marked(4096));
+    cluster.must("volume delete v --recursive");
+    cluster.must("volume delete older --recursive --now");
+    cluster.refuses(&format!("key remove {}", added["added"].as_str().unwrap()), "volumes need");
 }
 
 #[test]
@@ -247,4 +255,27 @@ fn a_volume_is_encrypted_with_its_snapshots_and_plaintext_needs_consent() {
         cluster.must(&format!("backup v@b {to}"));
     }
     assert!(std::fs::read(cluster.scratch().join("image")).unwrap() == before[0]);
+}
+
+#[test]
+fn neither_a_restore_nor_a_resumed_receive_keeps_an_outdated_key() {
+    let cluster = Cluster::start(1);
+    cluster.must("key init --out %/master.key PASS");
+    cluster.must("repo init far %/repository PASS");
+    cluster.must("volume create v --size 4M");
+    put(&cluster, "v", 0, &marked(4 << 20));
+    cluster.must("snapshot create v@a");
+    cluster.must("backup v@a --repo far");
+    cluster.must("volume encrypt v");
+    cluster.must("snapshot create v@b");
+    cluster.must("backup v@b --repo far");
+    let stream = cluster.send_to("v@b", "stream");
+    File::options().write(true).open(&stream).unwrap().set_len(3 << 20).unwrap();
+    receive(&cluster, "--resumable copy", &stream).unwrap_err();
+
+    cluster.must("volume delete v --recursive --now");
+    cluster.must("restore --repo far --all");
+    assert!(cluster.must("--json volume show v").contains(r#""encrypted":true"#));
+    receive(&cluster, "--resumable copy", &cluster.send_to("v@b", "stream")).unwrap();
+    assert!(content(&cluster, "copy") == marked(4 << 20));
 }

@@ -211,6 +211,19 @@ async fn a_class_names_its_pool_and_the_ids_remember_it() {
 }
 
 #[tokio::test]
+async fn a_class_encrypts_its_volumes() {
+    let lab = Lab::start().await;
+    lab.create(of_class(&[("encrypted", "true")])).await.unwrap_err();
+    let copy = tempfile::tempdir().unwrap();
+    lab.cluster.create_master_key(&copy.path().join("key"), "correct horse").await.unwrap();
+    lab.create(of_class(&[("encrypted", "true")])).await.unwrap();
+    assert!(lab.cluster.volume(&"v".parse().unwrap()).await.unwrap().is_encrypted);
+    lab.write("v", 1).await;
+    assert_eq!(lab.read("v").await, 1);
+    lab.create(of_class(&[("encrypted", "false")])).await.unwrap_err();
+}
+
+#[tokio::test]
 async fn a_deleted_claim_comes_back_from_the_trash_whether_or_not_it_had_snapshots() {
     let mut lab = Lab::start().await;
     lab.create(of_class(&[("iops", "500")])).await.unwrap();
