@@ -81,6 +81,11 @@ impl Home {
         Ok(result)
     }
 
+    /// Deletes this host's keys, and no other's. It stays sealed.
+    pub fn forget(&self) -> Result<()> {
+        if self.dir.exists() { self.update(|keyring| *keyring = Keyring::default()) } else { Ok(()) }
+    }
+
     /// From now on, only this machine can decrypt the stored keyring.
     pub fn seal(&self) -> Result<()> {
         if self.in_memory.is_none() {

@@ -1,11 +1,12 @@
 //! `csnap store move-disk`
 //!
-//! The other replicas fill the new directory while guests run. The only replica is copied instead. One change of `store.toml` is the move,
-//! so after an interruption the store starts with the old directory or with the new one.
+//! The other replicas fill the new directory while guests run. The only replica is copied instead.
+//!
+//! Invariant: the old replica is set aside before a store starts in the new directory, unless its disk is failing. A link to the new
+//! directory takes its place, and keeps a store from beginning anew there.
 //!
 //! The host daemon then corrects the members' record, which tells a reinstalled host where its replica is.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -63,10 +64,17 @@ pub async fn move_to(dir: &Path, to: &Path, consent: Consent) -> anyhow::Result<
     };
     let to = std::path::absolute(to)?.components().as_path().to_owned();
     let job = Move { manager: Manager::of(&local.layout), local, record, service, from, to };
-    // Otherwise the command is being repeated.
-    if job.from != job.to || !replica_dir::has_replica(&job.to) {
-        let (status, is_only) =
-            (Box::pin(pool.status()).await.ok(), job.record.hosts(|it| it.runs(service)).len() == 1);
+    let is_only = job.record.hosts(|it| it.runs(service)).len() == 1;
+    // After an interruption, less remains to do.
+    if replica_dir::moved_to(&job.from).as_ref() == Some(&job.to) {
+        if is_only && !replica_dir::has_replica(&job.to) {
+            fail!(NotFound, "{} lacks the pool's only replica; mount its disk", job.to.display());
+        }
+        job.manager.stop(&service.daemon()).await?;
+        job.manager.change_dir(service, &job.to).await?;
+    } else if job.from != job.to || !replica_dir::has_replica(&job.to) {
+        replica_dir::check_not_moved(&job.from)?;
+        let status = Box::pin(pool.status()).await.ok();
         let attached =
             status.iter().flat_map(|it| it.volumes.iter().flatten()).find(|it| !it.attachments.is_empty());
         if is_only && !replica_dir::has_replica(&job.from) {
@@ -88,7 +96,6 @@ pub async fn move_to(dir: &Path, to: &Path, consent: Consent) -> anyhow::Result<
         if is_only { Box::pin(job.copy()).await? } else { Box::pin(job.refill()).await? }
     }
     let _ = std::fs::remove_dir_all(job.drafts());
-    job.retire_old().await;
     job.manager.start_unless_running(&service.daemon()).await?;
     Box::pin(job.wait_until_complete()).await?;
     job.wait_until_recorded().await;
@@ -124,19 +131,20 @@ impl Move {
         }
     }
 
-    /// Keeps any store from starting in an old directory, whose disk may be dead, or hang. After an interruption, only the record has its name.
-    async fn retire_old(&self) {
-        let recorded = self.manager.dir_in(&self.record, &self.local.node, self.service).ok();
-        for old in BTreeSet::from_iter(recorded.into_iter().chain([self.from.clone()])) {
-            let (from, to) = (old.clone(), self.to.clone());
-            let retired = timeout(TELL_EVERY, on_thread(move || replica_dir::retire(&from, &to))).await;
-            if !matches!(retired, Ok(Ok(Ok(())))) {
-                notice(format_args!(
-                    "warning: the outdated replica is still in {}; delete it, or remove its disk",
-                    old.display()
-                ));
-            }
+    /// The store is stopped. The old disk may be dead, or hang.
+    async fn switch(&self) -> anyhow::Result<()> {
+        let (from, to) = (self.from.clone(), self.to.clone());
+        replica_dir::forget_move(&to);
+        if !matches!(
+            timeout(TELL_EVERY, on_thread(move || replica_dir::retire(&from, &to))).await,
+            Ok(Ok(Ok(())))
+        ) {
+            notice(format_args!(
+                "warning: the outdated replica is still in {}; delete it, or remove its disk",
+                self.from.display()
+            ));
         }
+        self.manager.change_dir(self.service, &self.to).await
     }
 
     fn check_target(&self, space: Option<PoolSpace>) -> anyhow::Result<Vec<Loss>> {
@@ -204,7 +212,7 @@ impl Move {
                 "no other replica took over, so nothing was moved; see csnap health, and repeat the command"
             );
         }
-        self.manager.change_dir(*service, &self.to).await
+        self.switch().await
     }
 
     /// The store is kept out by its own lock, so it runs again as soon as this command dies.
@@ -229,7 +237,7 @@ impl Move {
         self.manager.stop(&daemon).await?;
         std::fs::rename(&draft, self.to.join(PRIVATE))?;
         std::fs::File::open(&self.to)?.sync_all()?;
-        self.manager.change_dir(self.service, &self.to).await
+        self.switch().await
     }
 
     /// A failing disk may have become read-only. No store can run on that.

@@ -53,6 +53,9 @@ pub async fn run(bundle: &Path, root: Option<&Path>) -> anyhow::Result<Started> 
     let services = Vec::from_iter(addresses.services());
     if services.contains(&Service::STORE) {
         let dir = manager.dir_of(Service::STORE, bundle.cluster.replica_dir.as_deref());
+        if !files::config(&layout, &Service::STORE.daemon()).exists() {
+            replica_dir::check_not_moved(&dir)?;
+        }
         replica_dir::check_is_own(&dir)?;
         replica_dir::check_reserves_space(&dir)?;
     }

@@ -64,14 +64,7 @@ pub async fn run(token_file: &Path, root: Option<&Path>) -> anyhow::Result<(Name
         let has_others = record.members.iter().any(|(name, other)| *name != host.name && other.runs(service));
         if !has_others && !replica_dir::has_replica(&dir) {
             let pool = service.pool();
-            if let Some(new) = replica_dir::moved_to(&dir) {
-                fail!(
-                    NotFound,
-                    "the only replica of the pool {pool} has moved to {}, which the cluster has not recorded; mount that directory at {}",
-                    new.display(),
-                    dir.display()
-                );
-            }
+            replica_dir::check_not_moved(&dir)?;
             let give_up = if pool.is_first() {
                 "cluster recover".to_owned()
             } else {
@@ -87,6 +80,9 @@ pub async fn run(token_file: &Path, root: Option<&Path>) -> anyhow::Result<(Name
     install::prepare_host(host, &Shared::of(&record), &manager).await?;
     if let Some(former) = former {
         forget_former_node(&manager, &former, &inherited).await?;
+    }
+    if record.member(&host.name)?.is_witness {
+        csnap_keys::Home::of(&layout.run).forget()?;
     }
     files::write(&keys_file, &serde_json::to_string(&keys)?, ADMINISTRATOR, None)?;
 

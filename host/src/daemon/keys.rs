@@ -1,4 +1,4 @@
-//! Exchanges the master keys of encrypted volumes with another host. A witness gets none.
+//! Exchanges the master keys of encrypted volumes with another host. A witness gets none, nor does a host that is leaving.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,9 +10,16 @@ use super::state::Daemon;
 use crate::core::host::Host;
 use crate::wire::{Report, Request};
 
+fn may_have_keys(host: &Daemon) -> bool {
+    let is_dismissed = host
+        .record()
+        .is_ok_and(|record| record.members.get(&host.node).is_some_and(|own| own.is_dismissed()));
+    !host.layout.is_witness() && !is_dismissed
+}
+
 /// Also unseals the keys after a boot. A host that cannot read its keys has none.
 pub(super) fn of_this_host(host: &Daemon) -> Option<Summary> {
-    if host.layout.is_witness() {
+    if !may_have_keys(host) {
         return None;
     }
     let mut summary = Summary::new();
@@ -25,6 +32,7 @@ pub(super) fn of_this_host(host: &Daemon) -> Option<Summary> {
 
 /// Returns the result.
 pub(super) fn merge(host: &Daemon, other: Keyring) -> anyhow::Result<Keyring> {
+    anyhow::ensure!(may_have_keys(host), "{} takes no master key", host.node);
     Ok(Home::of(&host.layout.run).update(|own| {
         own.merge(other);
         own.clone()

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use csnap_admin::{agents, fail};
+use csnap_keys::Home;
 use csnap_transport::certificate::Certificate;
 
 use super::duties;
@@ -37,6 +38,11 @@ pub(super) async fn in_order(host: &Daemon) -> anyhow::Result<()> {
     for pool in host.layout.pools() {
         check_has_no_clients(&pool.run).await?;
     }
+    retire(host).await
+}
+
+async fn retire(host: &Daemon) -> anyhow::Result<()> {
+    host.note("delete its master keys", Home::of(&host.layout.run).forget().map_err(Into::into));
     host.manager.retire_node().await
 }
 
@@ -47,7 +53,7 @@ pub(super) async fn at_once(host: &Daemon) -> anyhow::Result<()> {
         host.node
     );
     Applied::mark_all_obsolete(&host.layout)?;
-    host.manager.retire_node().await?;
+    retire(host).await?;
     give_up_keys(host).await
 }
 

@@ -85,6 +85,7 @@ pub(crate) fn remember_mount(config: &Path, dir: &Path) -> anyhow::Result<()> {
 
 /// For a store that starts. Refuses a missing disk, and that of another pool: device names can change at a boot.
 pub fn claim(config: &Path, dir: &Path) -> anyhow::Result<()> {
+    check_not_moved(dir)?;
     check_mounted(config, dir)?;
     let Some(Installed { pool, .. }) = Installed::configured_by(&std::path::absolute(config)?) else {
         return Ok(());
@@ -192,6 +193,9 @@ pub(crate) fn check_is_own(dir: &Path) -> anyhow::Result<()> {
 
 pub(crate) fn create(config: &Path, dir: &Path, account: Option<(u32, u32)>) -> anyhow::Result<()> {
     check_mounted(config, dir)?;
+    if !config.exists() {
+        forget_move(dir);
+    }
     create_for(dir, account)?;
     remember_mount(config, dir)
 }
@@ -242,16 +246,36 @@ pub(crate) fn set_aside(dir: &Path) -> anyhow::Result<PathBuf> {
 pub(crate) fn retire(old: &Path, new: &Path) -> anyhow::Result<()> {
     let identity = |dir: &Path| dir.metadata().map(|it| (it.dev(), it.ino())).ok();
     if has_replica(old) && identity(old) != identity(new) {
+        std::fs::create_dir_all(old.join(LOST_AND_FOUND))?;
+        forget_move(old);
+        std::os::unix::fs::symlink(new, link_in(old))?;
         set_aside(old)?;
-        let link = old.join(LOST_AND_FOUND).join(MOVED_TO);
-        let _ = std::fs::remove_file(&link);
-        std::os::unix::fs::symlink(new, link)?;
     }
     Ok(())
 }
 
+fn link_in(dir: &Path) -> PathBuf {
+    dir.join(LOST_AND_FOUND).join(MOVED_TO)
+}
+
 pub(crate) fn moved_to(dir: &Path) -> Option<PathBuf> {
-    dir.join(LOST_AND_FOUND).join(MOVED_TO).read_link().ok()
+    link_in(dir).read_link().ok().filter(|_| !has_replica(dir))
+}
+
+pub(crate) fn forget_move(dir: &Path) {
+    let _ = std::fs::remove_file(link_in(dir));
+}
+
+pub(crate) fn check_not_moved(dir: &Path) -> anyhow::Result<()> {
+    if let Some(new) = moved_to(dir) {
+        let (link, new, dir) = (link_in(dir), new.display(), dir.display());
+        fail!(
+            NotFound,
+            "the replica in {dir} has moved to {new}; finish an interrupted csnap store move-disk {new}, or mount that directory at {dir}, or delete {} to begin anew",
+            link.display()
+        );
+    }
+    Ok(())
 }
 
 /// The replicas that were set aside in `dir`.
