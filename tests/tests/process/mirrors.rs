@@ -126,6 +126,9 @@ fn copies_follow_what_happens_to_their_primaries() {
     sites.assert_copied("renamed");
     sites.assert_copied("vm-1");
 
+    let run = sites.fresh_copy("n2", "renamed");
+    sites.refuses("n2", &format!("snapshot rename {run} good"), "snapshot hold");
+    sites.must("n2", &format!("snapshot hold {run}"));
     sites.must("n2", "clone renamed rehearsal");
     sites.io("n2", "rehearsal", "write -P 5 0 4k");
     sites.must("n1", "volume delete vm-1 --recursive");

@@ -172,12 +172,7 @@ impl Operations {
         Ok(volume)
     }
 
-    pub(crate) fn rename_snapshot(
-        &self,
-        turn: &mut Turn,
-        target: &Target,
-        to: Name,
-    ) -> Outcome<(VolumeId, Epoch)> {
+    pub(crate) fn rename_snapshot(&self, turn: &mut Turn, target: &Target, to: Name) -> Outcome<()> {
         let (volume, epoch) = turn.snapshot_id(target)?;
         turn.check_not_trashed(volume)?;
         check_not_reserved(&to)?;
@@ -192,7 +187,7 @@ impl Operations {
             return Err(turn.goes_with_clones(target, volume, epoch));
         }
         turn.record(Record::SnapshotRename { volume, epoch, name: to });
-        Ok((volume, epoch))
+        Ok(())
     }
 
     pub(super) fn snapshot_priority(

@@ -21,7 +21,9 @@ mod scheduler;
 mod schedules;
 mod trash;
 
-use csnap_proto::message::operate::OperatorReply;
+use csnap_proto::message::label::{Labels, MIRROR};
+use csnap_proto::message::mirror::{Kind, Role};
+use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
 use csnap_proto::{Name, Target, Time};
 
 use self::freeze::Freezes;
@@ -32,7 +34,7 @@ use self::schedules::SCHEDULER;
 use super::turn::{RequestKey, Turn};
 use super::{Operations, Outcome};
 use crate::core::Lower;
-use crate::state::Record;
+use crate::state::{PolicyRecord, Record};
 
 pub(super) struct Policy {
     scheduler: Scheduler,
@@ -89,7 +91,7 @@ impl Policy {
         Ok(OperatorReply::Done)
     }
 
-    /// No schedule takes over a snapshot that an operator has renamed.
+    /// No schedule takes over a snapshot that an operator has renamed, and no mirror.
     pub(super) fn keep_renamed_snapshot(
         &self,
         turn: &mut Turn,
@@ -97,7 +99,20 @@ impl Policy {
         target: &Target,
         to: Name,
     ) -> Outcome {
-        let (volume, epoch) = operations.rename_snapshot(turn, target, to)?;
+        let (volume, epoch) = turn.snapshot_id(target)?;
+        let labels = turn.state().policies().labels().get(&(volume, Some(epoch))).map(|it| Labels::clone(it));
+        let of_run = labels.filter(|labels| Kind::of(Some(labels)).is_of_run());
+        if of_run.is_some() && turn.role(volume).is_some_and(|role| role != Role::Excluded) {
+            let reason = format!(
+                "{target} is a run of a mirror, which would delete it under any name; to keep it, run csnap snapshot hold {target}"
+            );
+            return Err(Refusal::new(RefusalKind::Invalid, reason));
+        }
+        operations.rename_snapshot(turn, target, to)?;
+        if let Some(mut labels) = of_run {
+            labels.remove(MIRROR);
+            turn.record(Record::Policy(PolicyRecord::Labelled((volume, Some(epoch)), labels)));
+        }
         self.withhold_from_schedule(turn, volume, epoch);
         Ok(OperatorReply::Done)
     }
