@@ -126,6 +126,7 @@ impl Cluster {
                 Some(key) => {
                     if options.sector_bytes.is_none() {
                         keys::check_opens(&session, &key)
+                            .await
                             .context("cannot detect the sector size, so give --sector-size")?;
                     }
                     options.clone().keying(Some(key)).format(Format::Raw)

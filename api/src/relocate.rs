@@ -61,7 +61,7 @@ impl Known {
 }
 
 /// The token of a snapshot after its volume was encrypted. Streams and mirrors must not take the one for the other.
-fn encrypted(token: RequestToken) -> RequestToken {
+pub(crate) fn encrypted(token: RequestToken) -> RequestToken {
     let hash = blake3::derive_key("csnap encrypted snapshot", &token.0);
     RequestToken(std::array::from_fn(|at| hash[at]))
 }

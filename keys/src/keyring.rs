@@ -70,6 +70,10 @@ impl Keyring {
         own
     }
 
+    pub(crate) fn is_own(&self, id: KeyId) -> bool {
+        self.0.get(&id).is_some_and(|entry| matches!(entry.standing, Standing::Own(_)))
+    }
+
     pub fn current(&self) -> Option<&Secret> {
         Some(self.own().pop()?.1)
     }

@@ -100,10 +100,11 @@ impl Root {
     }
 
     /// Whether a root from another site takes the place of the one that `pool` has. Such a site must not be able to lock a pool out of
-    /// what it can open, or has made itself.
+    /// what it can open, or has made itself. Nor may it make volumes that need only this cluster's key need its own.
     pub fn replaces(&self, present: &Self, pool: PoolId, keyring: &Keyring) -> bool {
         let is_of_no_use = present.made_for.0 != pool && keyring.secret(present.master).is_err();
         self.revision > present.revision
+            && (keyring.is_own(self.master) || !keyring.is_own(present.master))
             && (self.open(keyring).is_ok() || is_of_no_use && self.made_for == present.made_for)
     }
 
@@ -213,6 +214,11 @@ mod tests {
             !newer.replaces(&present, second, &ring_of(&[&old]))
                 && !newer.replaces(&present, first, &ring_of(&[]))
         );
+        let mut both = ring_of(&[&new]);
+        both.make_current(old.clone());
+        assert!(!newer.replaces(&present, first, &both));
+        both.make_current(new);
+        assert!(newer.replaces(&present, first, &both));
         assert!(
             !forged.replaces(&present, second, &ring_of(&[&old]))
                 && !present.replaces(&newer, second, &ring_of(&[&old]))

@@ -77,14 +77,13 @@ impl Keying {
         }
     }
 
-    /// Whether a volume with this label may have been created so.
-    pub(crate) fn allows(&self, label: Option<&str>) -> bool {
-        match self {
-            Self::Usual => true,
-            Self::New => label.is_some(),
-            Self::None => label.is_none(),
-            Self::Same(key) => label == Some(&key.label.to_string()),
-        }
+    /// Whether a volume with this label is as good as a new one.
+    pub(crate) async fn allows(&self, session: &Session, label: Option<&str>) -> anyhow::Result<bool> {
+        Ok(match (self, label) {
+            (Self::Same(key), Some(label)) => label == key.label.to_string(),
+            (_, Some(_)) => !matches!(self, Self::None),
+            (_, None) => !self.encrypts(&open_pool(session).await?).await?,
+        })
     }
 
     /// The label for a new volume, if it needs one. The pool has the key's root afterwards.
@@ -171,8 +170,13 @@ pub(crate) async fn attach_unlocked(
     Ok(volume)
 }
 
-pub(crate) fn check_opens(session: &Session, key: &VolumeKey) -> anyhow::Result<()> {
-    key.open(&home(session).load().map_err(coded)?).map(drop).map_err(coded)
+/// The pool may have the key's root under a newer master key.
+pub(crate) async fn check_opens(session: &Session, key: &VolumeKey) -> anyhow::Result<()> {
+    let (home, pool) = (home(session), open_pool(session).await?);
+    if csnap_keys::pool::unlock(&pool.storage, key.label, &home).await.is_err() {
+        key.open(&home.load().map_err(coded)?).map_err(coded)?;
+    }
+    Ok(())
 }
 
 fn key_file_of(image: &Path) -> PathBuf {

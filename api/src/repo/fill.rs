@@ -50,14 +50,13 @@ struct Fill<'a> {
 impl Repository {
     pub(super) async fn fill(&self, chain: &Chain<'_>, parent: Option<&Present<'_>>) -> anyhow::Result<()> {
         let what = format!("cannot restore {}", target_of(chain.newest().image));
-        // A clone has the key of its parent, or none.
+        let encrypts = Box::pin(self.restores_encrypted(chain)).await.context(what.clone())?;
         let parent = match parent {
-            Some((_, of)) if is_encrypted(chain)? && !self.cluster.volume(&of.volume).await?.is_encrypted => {
-                None
-            }
+            // A clone of it would not be encrypted.
+            Some((_, of)) if encrypts && !self.cluster.volume(&of.volume).await?.is_encrypted => None,
             parent => parent,
         };
-        let mut fill = Box::pin(Fill::open(self, chain, parent)).await.context(what.clone())?;
+        let mut fill = Box::pin(Fill::open(self, chain, parent, encrypts)).await.context(what.clone())?;
         let filled = Box::pin(fill.run(chain, parent.map(|(found, _)| *found))).await;
         fill.session.close().await;
         match &filled {
@@ -73,11 +72,17 @@ impl Repository {
         }
         filled.context(what)
     }
-}
 
-/// The older images may be from before the volume was encrypted.
-fn is_encrypted(chain: &Chain<'_>) -> anyhow::Result<bool> {
-    chain.images.iter().try_fold(false, |is_any, it| Ok(is_any || Properties::of(it.image)?.encrypted))
+    /// An image may be from before its volume was encrypted.
+    async fn restores_encrypted(&self, chain: &Chain<'_>) -> anyhow::Result<bool> {
+        let original = &chain.newest().image.volume;
+        let mut encrypts = self.cluster.encrypt_by_default(None).await?
+            || self.cluster.volume(original).await.is_ok_and(|it| it.is_encrypted);
+        for it in &chain.images {
+            encrypts |= Properties::of(it.image)?.encrypted;
+        }
+        Ok(encrypts)
+    }
 }
 
 impl<'a> Fill<'a> {
@@ -86,6 +91,7 @@ impl<'a> Fill<'a> {
         repository: &'a Repository,
         chain: &Chain<'_>,
         parent: Option<&Present<'_>>,
+        encrypts: bool,
     ) -> anyhow::Result<Self> {
         let mut session = repository.cluster.session().await?;
         let tokens =
@@ -96,7 +102,7 @@ impl<'a> Fill<'a> {
             .layout(if thin { Layout::Thin } else { Layout::InPlace })
             .chunk_bytes(chunk_bytes)
             .sector_bytes(sector_bytes)
-            .encrypted(is_encrypted(chain)?.then_some(true));
+            .encrypted(encrypts.then_some(true));
         let shape = Shape { size_bytes: first.size_bytes, options, parent: parent.map(|(_, of)| of.clone()) };
         let draft = Draft::open((&repository.cluster, &mut session), &name, &chain.name, shape).await?;
         let newest = chain.newest().image;

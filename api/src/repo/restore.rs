@@ -256,7 +256,8 @@ impl Repository {
                     present.extend(there.iter().map(|it| in_cluster(&chain.name, *it)));
                     // Its schedule may have pruned the snapshot by now.
                     let is_restored = there.iter().any(|it| it.image.token == newest.image.token)
-                        || destination.view.label(volume.id, RESTORED) == Some(&source_text(newest));
+                        || destination.view.label(volume.id, RESTORED) == Some(&source_text(newest))
+                        || self.has_encrypted(&chain.name, newest).await?;
                     let why = format!(
                         "volume {} exists, and lacks {}; rename or delete it",
                         chain.name,
@@ -309,6 +310,15 @@ impl Repository {
         };
         let has = has.await;
         session.finish(has).await
+    }
+
+    /// Whether the volume had the image's snapshot when it was encrypted.
+    async fn has_encrypted(&self, volume: &Name, found: Found<'_>) -> Result<bool> {
+        let target = Target { volume: volume.clone(), snapshot: Some(found.image.snapshot.clone()) };
+        let mut session = self.cluster.session().await?;
+        let token = unless_missing(diff::token_of(&mut session, &target).await, true);
+        Ok(session.finish(token).await?
+            == Some(crate::relocate::encrypted(csnap_proto::RequestToken(found.image.token.0))))
     }
 
     /// Parents that existed only for their clones do so again.

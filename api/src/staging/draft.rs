@@ -31,7 +31,9 @@ pub(crate) struct Shape {
 impl Shape {
     async fn allows_key_of(&self, session: &mut Session, draft: VolumeId) -> anyhow::Result<bool> {
         let label = keys::label_of(session, draft).await?;
-        let Some(parent) = &self.parent else { return Ok(self.options.keying.allows(label.as_deref())) };
+        let Some(parent) = &self.parent else {
+            return self.options.keying.allows(session, label.as_deref()).await;
+        };
         let parent = session.volume(&parent.volume).await?.id;
         Ok(keys::label_of(session, parent).await? == label)
     }

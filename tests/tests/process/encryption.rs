@@ -265,8 +265,14 @@ fn neither_a_restore_nor_a_resumed_receive_keeps_an_outdated_key() {
     cluster.must("volume create v --size 4M");
     put(&cluster, "v", 0, &marked(4 << 20));
     cluster.must("snapshot create v@a");
-    cluster.must("backup v@a --repo far");
+    cluster.must("clone v@a child");
+    cluster.must("snapshot create child@a");
+    cluster.must("backup v@a child@a --repo far");
+    cluster.must("volume delete child --recursive --now");
     cluster.must("volume encrypt v");
+    cluster.must("restore --repo far --all v");
+    cluster.must("restore --repo far v@a --as older --alone");
+    assert!(cluster.must("--json volume show older").contains(r#""encrypted":true"#));
     cluster.must("snapshot create v@b");
     cluster.must("backup v@b --repo far");
     let stream = cluster.send_to("v@b", "stream");
