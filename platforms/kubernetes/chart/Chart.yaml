@@ -1,4 +1,4 @@
 apiVersion: v2
 name: csnap
 description: The CSI driver of csnap, for hosts that already belong to a csnap cluster
-version: 0.4.0
+version: 0.5.0
