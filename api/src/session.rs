@@ -59,11 +59,21 @@ pub(crate) struct Session {
 impl Session {
     /// Finds the server through any of the agents `all`. It connects at the first request.
     pub(crate) fn new(all: Vec<PathBuf>, agent: PathBuf, node: Name, events: Events) -> anyhow::Result<Self> {
+        Self::of_user(user(), all, agent, node, events)
+    }
+
+    pub(crate) fn of_user(
+        user: String,
+        all: Vec<PathBuf>,
+        agent: PathBuf,
+        node: Name,
+        events: Events,
+    ) -> anyhow::Result<Self> {
         let serves = agents::serving_term(agent.clone());
         let operator = |id| {
             let mut operator =
                 Operator::new(ServerSource::Agents(all), node.clone(), id)?.told_by(serves.clone());
-            operator.introduce(user());
+            operator.introduce(user.clone());
             Ok(operator)
         };
         Ok(Self {

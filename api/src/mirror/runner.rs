@@ -50,10 +50,17 @@ enum Duty {
     Listen(SocketAddr),
 }
 
-/// Whether this node has the server, and its pool has a mirror.
+/// Whether this node has the server, and its pool has a mirror. The agent asks this, so it looks up no user's name.
 pub async fn is_needed(cluster: &Cluster) -> bool {
     let look = async {
-        let mut session = cluster.session().await?;
+        let (agent, status) = agents::any(cluster.dir()).await?;
+        let mut session = Session::of_user(
+            "csnap".to_owned(),
+            vec![agent.clone()],
+            agent,
+            status.node,
+            cluster.events.clone(),
+        )?;
         let mirrors = own_mirrors(&mut session).await;
         session.close().await;
         mirrors
