@@ -12,7 +12,7 @@ use super::local::Local;
 use crate::ca;
 use crate::core::host::Host;
 use crate::core::incidents::News;
-use crate::core::record::State;
+use crate::core::record::{Record, State};
 use crate::notify::Notifications;
 pub use crate::notify::Target;
 use crate::wire::Request;
@@ -80,7 +80,7 @@ pub async fn test(dir: &Path, only: Option<Name>) -> anyhow::Result<Vec<Trial>> 
     if receivers.is_empty() {
         fail!(NotFound, "there is no receiver; see csnap notify add --help");
     }
-    let hosts = hosts(&local)?;
+    let hosts = hosts(&local).await?;
     let try_one = async |(receiver, host): (&Name, &Host)| {
         let sent = local.client.ask::<()>(host, &Request::Deliver(receiver.clone(), News::new())).await;
         Trial {
@@ -100,12 +100,19 @@ fn check_exists(state: &Notifications, name: &Name) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn hosts(local: &Local) -> anyhow::Result<Vec<Host>> {
-    Ok(local.record()?.hosts(|member| member.state == State::Joined))
+/// The record still calls a host absent for a few seconds after its installation.
+async fn hosts(local: &Local) -> anyhow::Result<Vec<Host>> {
+    let record = local.record()?;
+    let if_up =
+        async |host: Host| local.client.ask::<Record>(&host, &Request::Record).await.ok().map(|_| host);
+    let mut hosts = record.hosts(|member| member.state == State::Joined);
+    let absent = record.hosts(|member| member.state == State::Absent);
+    hosts.extend(join_all(absent.into_iter().map(if_up)).await.into_iter().flatten());
+    Ok(hosts)
 }
 
 async fn share(local: &Local, state: Notifications) -> anyhow::Result<()> {
-    let (hosts, request) = (hosts(local)?, Request::MergeNotifications(Box::new(state)));
+    let (hosts, request) = (hosts(local).await?, Request::MergeNotifications(Box::new(state)));
     local.ask_own::<Notifications>(&request).await?;
     let tell = async |host: &Host| {
         if local.client.ask::<Notifications>(host, &request).await.is_err() {

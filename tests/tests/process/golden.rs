@@ -155,7 +155,7 @@ fn the_first_server_enables_the_features_of_0_4_and_pool_upgrade_the_newer_ones(
     cluster.csnap(&["volume", "readopt", "v"]);
     assert_eq!(
         json(&cluster, &["pool", "upgrade"])["enabled"],
-        serde_json::json!(["guest-protection", "staging", "notes"])
+        serde_json::json!(["guest-protection", "staging", "notes", "mirrors", "encryption"])
     );
     assert!(cluster.csnap(&["pool", "upgrade"]).contains("already"));
 }
