@@ -64,14 +64,14 @@ pub async fn run(
     let look = async |restarted: Option<&Process>| {
         let mut statuses = Statuses::new();
         for pool in Cluster::new(dir).pools() {
-            let (name, status) = (pool.own_pool(), whole(&pool, &local.record()?, restarted).await);
+            let (name, status) = (pool.own_pool(), whole(&pool, &local.record()?).await);
             statuses.insert(
                 name,
                 if name.is_first() { status? } else { status.with_context(|| format!("pool {name}"))? },
             );
         }
         let release = common_release(&local, &statuses[&PoolName::FIRST]).await?;
-        anyhow::Ok((release, first_outdated(&local, &statuses).await?, statuses))
+        anyhow::Ok((release, first_outdated(&local, &statuses, restarted).await?, statuses))
     };
     let (release, mut outdated, mut statuses) =
         within(WHOLE_AT_FIRST, async || look(None).await).await.context("nothing was restarted")?;
@@ -115,18 +115,13 @@ async fn common_release(local: &Local, status: &Status) -> anyhow::Result<String
     releases.into_keys().next().context("no node is up")
 }
 
-/// The status, unless a daemon is missing or behind, or is still the one that was `restarted`.
-async fn whole(cluster: &Cluster, record: &Record, restarted: Option<&Process>) -> anyhow::Result<Status> {
+/// The status, unless a daemon is missing or behind.
+async fn whole(cluster: &Cluster, record: &Record) -> anyhow::Result<Status> {
     let status = cluster.status().await?;
     let has_exporter = |name: &Name| {
         status.nodes.iter().any(|node| {
             node.name == *name && node.agent.as_ref().is_some_and(|agent| !agent.nbd_uris.is_empty())
         })
-    };
-    let is_old = |old: &&Process| {
-        processes(cluster.own_pool(), &status)
-            .iter()
-            .any(|one| (one.kind, &one.node, one.pid) == (old.kind, &old.node, old.pid))
     };
     let (lockds, stores) = (&status.daemons.lockds, &status.daemons.stores);
     let problem = if let Some(host) = record.hosts(Member::is_changing).pop() {
@@ -149,8 +144,6 @@ async fn whole(cluster: &Cluster, record: &Record, restarted: Option<&Process>) 
         "lockd does not know both replicas to be complete yet".to_owned()
     } else if status.pool.is_none() {
         "no server answers".to_owned()
-    } else if let Some(old) = restarted.filter(is_old) {
-        format!("process {} still runs", old.pid)
     } else {
         return Ok(status);
     };
@@ -173,20 +166,35 @@ fn processes(pool: PoolName, status: &Status) -> Vec<Process> {
             });
         }
     }
-    for store in status.daemons.stores.iter().flat_map(|stores| stores.members()) {
-        add(
-            Kind::Of(Service::Store(pool)),
-            store.role == Role::Leader,
-            &store.node,
-            store.replica.as_ref().map(|replica| replica.pid),
-        );
-    }
+    all.extend(status.daemons.stores.iter().flat_map(|survey| stores(pool, survey)));
     all
 }
 
-async fn first_outdated(local: &Local, statuses: &Statuses) -> anyhow::Result<Option<Process>> {
+fn stores(pool: PoolName, survey: &Survey) -> impl Iterator<Item = Process> {
+    survey.members().iter().filter_map(move |store| {
+        let (kind, leads) = (Kind::Of(Service::Store(pool)), store.role == Role::Leader);
+        Some(Process { kind, leads, node: store.node.clone(), pid: store.replica.as_ref()?.pid })
+    })
+}
+
+async fn first_outdated(
+    local: &Local,
+    statuses: &Statuses,
+    restarted: Option<&Process>,
+) -> anyhow::Result<Option<Process>> {
     let (record, nodes) = (local.record()?, &statuses[&PoolName::FIRST].nodes);
     let mut all = Vec::from_iter(statuses.iter().flat_map(|(pool, status)| processes(*pool, status)));
+    // A pool that is being added has only stores, and cannot be created until they are all upgraded.
+    for (&pool, _) in
+        record.pools.iter().filter(|(pool, it)| it.replica_dir.is_some() && !statuses.contains_key(pool))
+    {
+        all.extend(stores(pool, &groups::stores(&record, pool).await.survey().await));
+    }
+    if let Some(old) = restarted
+        .filter(|old| all.iter().any(|it| (it.kind, &it.node, it.pid) == (old.kind, &old.node, old.pid)))
+    {
+        fail!(Unavailable, "process {} still runs; see csnap health, and repeat the command", old.pid);
+    }
     all.sort();
     // A lockd that was set up by hand, on a machine without an agent, is the operator's to restart.
     let is_managed = |name: &Name| record.is_witness(name) || nodes.iter().any(|node| node.name == *name);
