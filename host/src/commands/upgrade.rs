@@ -15,7 +15,7 @@ use csnap_store::message::Role;
 use tokio::time::{Instant, sleep};
 
 use super::local::{LOOK_EVERY, Local, patiently};
-use crate::core::record::{Member, Record};
+use crate::core::record::{Member, Phase, Record};
 use crate::core::service::{Service, daemon_of};
 use crate::groups;
 use crate::wire::{Report, Request};
@@ -184,9 +184,9 @@ async fn first_outdated(
 ) -> anyhow::Result<Option<Process>> {
     let (record, nodes) = (local.record()?, &statuses[&PoolName::FIRST].nodes);
     let mut all = Vec::from_iter(statuses.iter().flat_map(|(pool, status)| processes(*pool, status)));
-    // A pool that is being added has only stores, and cannot be created until they are all upgraded.
+    // A pool that is being added has only stores, and cannot be created until they are all upgraded. It has no guest to wait for.
     for (&pool, _) in
-        record.pools.iter().filter(|(pool, it)| it.replica_dir.is_some() && !statuses.contains_key(pool))
+        record.pools.iter().filter(|(_, it)| it.replica_dir.is_some() && it.phase == Phase::Adding)
     {
         all.extend(stores(pool, &groups::stores(&record, pool).await.survey().await));
     }
