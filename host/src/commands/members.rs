@@ -10,6 +10,7 @@ use csnap_admin::{PoolName, fail, one_line, scrub};
 use csnap_proto::Name;
 use csnap_transport::certificate::Roots;
 use csnap_transport::os::draw;
+use futures_util::future::join_all;
 
 use super::local::Local;
 use super::reboot;
@@ -18,9 +19,10 @@ use crate::core::changes::Change;
 use crate::core::host::Host;
 use crate::core::record::{Duty, Member, Record, VOTERS};
 use crate::core::service::Service;
+use crate::daemon::keys;
 use crate::machine::address;
 use crate::token::{self, Token};
-use crate::wire::{Overview, Request};
+use crate::wire::{Overview, Report, Request};
 use crate::{authority, ca, groups};
 
 /// An agent reports its dead server to the next one at once, and again every 0.5 s.
@@ -69,6 +71,7 @@ pub async fn remove(dir: &Path, name: &Name) -> anyhow::Result<()> {
     }
     local.check_is_server()?;
     let before = local.record()?;
+    check_has_no_last_key(&local, &before, name).await?;
     let is_active = |service: &Service| {
         before.members.get(name).is_some_and(|it| it.duty(*service) == Some(Duty::Active))
     };
@@ -93,6 +96,23 @@ pub async fn remove(dir: &Path, name: &Name) -> anyhow::Result<()> {
                 "with {left} of {VOTERS} {service}s left, the loss of a host can stop all guests; let a host join, or if another member has a disk, run csnap cluster set-replicas {VOTERS}"
             ));
         }
+    }
+    Ok(())
+}
+
+/// A host that leaves deletes its master keys.
+async fn check_has_no_last_key(local: &Local, record: &Record, name: &Name) -> anyhow::Result<()> {
+    let ask = async |host: Host| {
+        local.client.ask::<Report>(&host, &Request::Report).await.map(|it| (host.name, it))
+    };
+    let reports = join_all(record.hosts(|_| true).into_iter().map(ask)).await;
+    let mut others = keys::of_hosts(reports.iter().flatten().map(|(host, report)| (host, report)));
+    let own = others.remove(name.as_str()).unwrap_or_default();
+    if let Some(key) = own.iter().find(|key| others.values().all(|keys| !keys.contains(*key))) {
+        fail!(
+            Busy,
+            "{name} would delete the master key {key}, which no other host has; see csnap health, and repeat the command when another has it"
+        );
     }
     Ok(())
 }

@@ -50,7 +50,7 @@ pub(super) async fn exchange(host: &Daemon, other: &Host, theirs: &Summary) -> a
     host.ask(other, &Request::MergeKeys(own)).await.map_or(Ok(()), |merged| merge(host, merged).map(drop))
 }
 
-pub(super) fn of_hosts<'a>(
+pub(crate) fn of_hosts<'a>(
     reports: impl Iterator<Item = (&'a Name, &'a Report)>,
 ) -> BTreeMap<String, BTreeSet<String>> {
     let usable = |keys: &Summary| {

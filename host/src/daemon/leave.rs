@@ -1,4 +1,4 @@
-//! Stops the daemons of a host that is no member any more. No data is deleted.
+//! Stops the daemons of a host that is no member any more. It deletes its master keys, and no data.
 
 use std::path::Path;
 

@@ -17,7 +17,7 @@ mod conduct;
 mod duties;
 mod fence;
 mod gossip;
-mod keys;
+pub(crate) mod keys;
 mod last_copy;
 mod leave;
 mod notify;
