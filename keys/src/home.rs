@@ -49,7 +49,12 @@ impl Home {
     /// The first call as root after a boot unseals the keyring.
     pub fn load(&self) -> Result<Keyring> {
         if self.is_sealed() && !self.plain().exists() {
-            return self.update(|keyring| keyring.clone());
+            let sealed = |why| {
+                KeyError::Denied(format!(
+                    "the master keys are still sealed: {why}; if this machine can no longer decrypt them, run csnap key seal"
+                ))
+            };
+            return self.update(|keyring| keyring.clone()).map_err(sealed);
         }
         self.read()
     }
@@ -72,6 +77,7 @@ impl Home {
 
     pub fn update<T>(&self, change: impl FnOnce(&mut Keyring) -> T) -> Result<T> {
         let _lock = self.lock()?;
+        self.unseal()?;
         let before = self.read()?;
         let mut after = before.clone();
         let result = change(&mut after);
@@ -86,28 +92,36 @@ impl Home {
         if self.dir.exists() { self.update(|keyring| *keyring = Keyring::default()) } else { Ok(()) }
     }
 
-    /// From now on, only this machine can decrypt the stored keyring.
+    /// From now on, only this machine can decrypt the stored keyring. A credential that it can no longer decrypt is kept under another name,
+    /// and the host begins without keys, so that those which it gets again never lie on its disk.
     pub fn seal(&self) -> Result<()> {
         if self.in_memory.is_none() {
             return Err(KeyError::Denied("only an installed host can seal its keys".to_owned()));
         }
         let (_lock, plain) = (self.lock()?, self.dir.join("keyring"));
+        if self.unseal().is_err() {
+            let mut names =
+                (1..u32::MAX).map(|number| self.dir.join(format!("keyring.cred.former-{number}")));
+            let former = names.find(|name| !name.exists()).expect("a name is free");
+            fs::hard_link(self.credential(), &former).map_err(cannot("keep", &former))?;
+        }
         self.write(&self.read()?, true)?;
         fs::remove_file(&plain).map(Some).or_else(absent).map(drop).map_err(cannot("remove", &plain))
     }
 
-    /// Also unseals the keyring.
     fn lock(&self) -> Result<File> {
+        let dir = make_directory(&self.dir).and_then(|()| File::open(&self.dir));
+        dir.and_then(|dir| dir.lock().map(|()| dir)).map_err(cannot("use", &self.dir))
+    }
+
+    /// Under the lock.
+    fn unseal(&self) -> Result<()> {
         let (plain, credential) = (self.plain(), self.credential());
-        let lock = make_directory(&self.dir)
-            .and_then(|()| File::open(&self.dir))
-            .and_then(|dir| dir.lock().map(|()| dir));
-        let lock = lock.map_err(cannot("use", &self.dir))?;
         if self.is_sealed() && !plain.exists() {
             let text = fs::read(&credential).and_then(|sealed| systemd_creds("decrypt", &sealed));
             self.write_plain(&plain, &text.map_err(cannot("unseal", &credential))?)?;
         }
-        Ok(lock)
+        Ok(())
     }
 
     fn write(&self, keyring: &Keyring, is_sealed: bool) -> Result<()> {

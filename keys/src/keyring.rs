@@ -88,17 +88,23 @@ impl Keyring {
         self.0.insert(id, Entry { version, standing, secret });
     }
 
-    /// The key that is to become the current one. An interrupted command gets the same again.
-    pub fn draft(&mut self) -> Secret {
+    /// The key that is to become the current one. An interrupted command gets the same again: the key of an unfinished change, or the draft
+    /// that it has `written`. No other draft is used, because a host that was lost since may have it.
+    pub fn draft(&mut self, written: Option<KeyId>) -> Secret {
         let unfinished = self.current().filter(|_| !self.superseded().is_empty());
-        if let Some(secret) =
-            unfinished.or(self.keys().find_map(|(it, secret)| (it == Standing::Draft).then_some(secret)))
-        {
+        let resumed = self.keys().find(|(it, secret)| *it == Standing::Draft && Some(secret.id()) == written);
+        if let Some(secret) = unfinished.or(resumed.map(|(_, secret)| secret)) {
             return secret.clone();
         }
+        self.retire_drafts();
         let secret = Secret::random();
         self.set(secret.id(), Standing::Draft, Some(secret.clone()));
         secret
+    }
+
+    pub fn retire_drafts(&mut self) {
+        let drafts = self.keys().filter(|(it, _)| *it == Standing::Draft).map(|(_, secret)| secret.id());
+        Vec::from_iter(drafts).into_iter().for_each(|id| self.retire(id));
     }
 
     pub fn make_current(&mut self, secret: Secret) {
@@ -124,8 +130,9 @@ mod tests {
     use super::*;
 
     fn change(keyring: &mut Keyring) -> Secret {
-        let secret = keyring.draft();
-        assert_eq!(keyring.draft(), secret);
+        let (abandoned, secret) = (keyring.draft(None), keyring.draft(None));
+        assert!(keyring.secret(abandoned.id()).is_err());
+        assert_eq!(keyring.draft(Some(secret.id())), secret);
         keyring.make_current(secret.clone());
         secret
     }
@@ -135,7 +142,7 @@ mod tests {
         let mut first = Keyring::default();
         let (old, mut returning) = (change(&mut first), first.clone());
         let new = change(&mut first);
-        assert_eq!((first.draft(), first.superseded()), (new.clone(), vec![old.id()]));
+        assert_eq!((first.draft(None), first.superseded()), (new.clone(), vec![old.id()]));
         first.retire(old.id());
         first.merge(returning.clone());
         returning.merge(toml::from_str(&toml::to_string(&first).unwrap()).unwrap());

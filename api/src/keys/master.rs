@@ -203,15 +203,19 @@ impl Cluster {
         if passphrase.is_empty() {
             fail!(Invalid, "the passphrase is empty");
         }
-        let secret = self.update_keyring(Keyring::draft)?;
+        let present = id_in(file)?;
+        let secret = self.update_keyring(|keyring| keyring.draft(present))?;
         let text =
             [format!("{TITLE}{}\n", secret.id()).into_bytes(), lock(*secret.bytes(), passphrase, &System)]
                 .concat();
-        let written = if id_in(file)? == Some(secret.id()) {
+        let written = if present == Some(secret.id()) {
             csnap_transport::file::replace(file, text)
         } else {
             write_new(file, &text)
         };
+        if written.is_err() {
+            self.update_keyring(Keyring::retire_drafts)?;
+        }
         written.with_context(|| format!("cannot write {}", file.display()))?;
         self.update_keyring(|keyring| keyring.make_current(secret))
     }

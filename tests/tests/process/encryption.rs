@@ -175,6 +175,7 @@ fn after_a_change_only_the_new_key_opens_the_pool() {
     let guest = Writer::start(&cluster.socket(1), "v", 16);
     cluster.refuses("key change --out %/old.key PASS", "has the current key");
     cluster.refuses("key change --out %/stream PASS", "exists");
+    assert_eq!(cluster.must("key list").lines().count(), 2, "a refused change leaves no key");
     // The command is stopped after it has made the new key the current one.
     must("chattr", &["+i", path(&pool.join("keys"))]);
     let stopped = cluster.line("key change --out %/new.key PASS");
