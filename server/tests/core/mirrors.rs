@@ -305,8 +305,11 @@ impl World {
         self.is_calm = true;
         for _ in 0..3 {
             self.pull_both();
-            self.reverse(0).expect("it cannot fail");
-            self.pull_both();
+            // If the second site is demoted and the first was promoted by force, only the second can give way.
+            for at in [0, 1] {
+                self.reverse(at).expect("it cannot fail");
+                self.pull_both();
+            }
             let [own, other] = [0, 1].map(|at| self.pools[at].list());
             let lacks_primary = |it: &&Volume| {
                 other
