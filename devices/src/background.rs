@@ -82,11 +82,13 @@ pub fn keep(remote: &Remote, path: Option<&Path>, shape: DeviceShape) -> anyhow:
     let wanted = path.map(Device::at).transpose()?;
     keeper::check_free(wanted)?;
     let null = std::fs::File::options().write(true).open("/dev/null")?;
-    let (sockets, export) = keeper::connect_all(remote, shape.connections)?;
+    let nonce = Some(getrandom::u64().map_err(anyhow::Error::msg)?);
+    let (sockets, export) = keeper::connect_all(&remote.clone().for_device(nonce), shape.connections)?;
     let kept = Kept::ByProcess {
         pid: std::process::id(),
         uri: remote.uri().to_owned(),
         export: Some(export.identifying()),
+        nonce,
     };
     let keeper = Keeper::connect(wanted, &kept, shape, (sockets, export))?;
     // If the command was interrupted, the next one finds the device.

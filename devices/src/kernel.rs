@@ -115,6 +115,8 @@ pub(crate) enum Kept {
         pid: u32,
         uri: String,
         export: Option<Export>,
+        /// As [`Record::nonce`]. Release 0.4 stored none.
+        nonce: Option<u64>,
     },
     ByService(Box<Record>),
 }
@@ -142,24 +144,30 @@ impl Kept {
             return serde_json::from_str(record).ok().map(Self::ByService);
         }
         if let Some(fields) = text.strip_prefix("csnap-attach ") {
-            return serde_json::from_str(fields).ok().map(|(pid, uri, export)| Self::ByProcess {
-                pid,
-                uri,
-                export,
-            });
+            let (fields, nonce) = fields.rsplit_once(']')?;
+            let (pid, uri, export) = serde_json::from_str(&format!("{fields}]")).ok()?;
+            return Some(Self::ByProcess { pid, uri, export, nonce: nonce.trim().parse().ok() });
         }
         let (pid, uri) = text.strip_prefix("csnap ")?.split_once(' ')?;
-        Some(Self::ByProcess { pid: pid.parse().ok()?, uri: uri.to_owned(), export: None })
+        Some(Self::ByProcess { pid: pid.parse().ok()?, uri: uri.to_owned(), export: None, nonce: None })
     }
 
     /// As the kernel keeps it: at most 4095 bytes of any text.
     pub(crate) fn to_backend(&self) -> anyhow::Result<String> {
         Ok(match self {
-            Self::ByProcess { pid, uri, export } => {
-                format!("csnap-attach {}", serde_json::to_string(&(pid, uri, export))?)
+            Self::ByProcess { pid, uri, export, nonce } => {
+                format!("csnap-attach {} {}", serde_json::to_string(&(pid, uri, export))?, nonce.unwrap_or(0))
             }
             Self::ByService(record) => format!("csnap-devices {}", serde_json::to_string(record)?),
         })
+    }
+
+    /// The number by which csnap's exporter knows the device.
+    pub(crate) fn nonce(&self) -> Option<u64> {
+        match self {
+            Self::ByProcess { nonce, .. } => *nonce,
+            Self::ByService(record) => Some(record.nonce),
+        }
     }
 
     pub(crate) fn uri(&self) -> &str {

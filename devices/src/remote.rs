@@ -17,7 +17,7 @@ pub struct Remote {
     uri: String,
     pub(crate) address: Address,
     pub(crate) export: String,
-    /// The number by which csnap's exporter knows the device, if the service keeps it.
+    /// The number by which csnap's exporter knows the device. A mere look at the export has none.
     pub(crate) device: Option<u64>,
 }
 
