@@ -43,7 +43,7 @@ impl Owner {
         if let Consumer::Named(id) = &self.0.consumer { Some(id) } else { None }
     }
 
-    /// Whether the guest is a kernel device of the node's device service.
+    /// Whether the guest is a kernel device that `csnap attach` has connected.
     #[must_use]
     pub fn is_device(&self) -> bool {
         matches!(self.0.consumer, Consumer::Device(_))

@@ -12,7 +12,7 @@ use csnap_transport::listener;
 
 use super::connected;
 use super::keeper::{self, Keeper, Owner};
-use super::kernel::{Device, Kept};
+use super::kernel::{Device, Kept, ProcessRecord};
 use super::remote::Remote;
 use super::shape::DeviceShape;
 
@@ -29,14 +29,14 @@ pub(crate) fn existing(
     shape: DeviceShape,
 ) -> anyhow::Result<Option<PathBuf>> {
     let is_it = |(device, kept): &(Device, Kept)| {
-        matches!(kept, Kept::ByProcess { uri, .. } if uri == remote.uri())
+        matches!(kept, Kept::ByProcess(record) if record.uri == remote.uri())
             && wanted.is_none_or(|wanted| wanted == *device)
     };
     let Some((device, kept)) = Device::all()?.into_iter().find(is_it) else { return Ok(None) };
-    let (Kept::ByProcess { export: Some(export), .. }, Some(_)) = (&kept, kept.process()) else {
+    let (Kept::ByProcess(ProcessRecord { export, .. }), Some(_)) = (&kept, kept.process()) else {
         fail!(
             Busy,
-            "{} is already connected to {remote}, by a process that is gone or of an older release; detach it first",
+            "{} is already connected to {remote}, by a process that is gone; detach it first",
             device.path().display()
         );
     };
@@ -82,14 +82,10 @@ pub fn keep(remote: &Remote, path: Option<&Path>, shape: DeviceShape) -> anyhow:
     let wanted = path.map(Device::at).transpose()?;
     keeper::check_free(wanted)?;
     let null = std::fs::File::options().write(true).open("/dev/null")?;
-    let nonce = Some(getrandom::u64().map_err(anyhow::Error::msg)?);
-    let (sockets, export) = keeper::connect_all(&remote.clone().for_device(nonce), shape.connections)?;
-    let kept = Kept::ByProcess {
-        pid: std::process::id(),
-        uri: remote.uri().to_owned(),
-        export: Some(export.identifying()),
-        nonce,
-    };
+    let nonce = getrandom::u64().map_err(anyhow::Error::msg)?;
+    let (sockets, export) = keeper::connect_all(&remote.clone().for_device(Some(nonce)), shape.connections)?;
+    let (pid, uri) = (std::process::id(), remote.uri().to_owned());
+    let kept = Kept::ByProcess(ProcessRecord { pid, uri, export: export.identifying(), nonce });
     let keeper = Keeper::connect(wanted, &kept, shape, (sockets, export))?;
     // If the command was interrupted, the next one finds the device.
     let _ = write!(std::io::stdout(), "{}", keeper.device.path().display())

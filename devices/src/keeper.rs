@@ -129,7 +129,7 @@ impl Keeper {
         (sockets, export): (Vec<OwnedFd>, Export),
     ) -> anyhow::Result<Self> {
         let (mut driver, backend, connections) = (Driver::open()?, kept.to_backend()?, sockets.len());
-        let remote = kept.uri().parse::<Remote>().map_err(anyhow::Error::msg)?.for_device(kept.nonce());
+        let remote = kept.uri().parse::<Remote>().map_err(anyhow::Error::msg)?.for_device(Some(kept.nonce()));
         let since = os::now();
         let connect = Connect {
             index: wanted.map(|device| device.0),

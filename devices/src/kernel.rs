@@ -110,15 +110,19 @@ impl Device {
 /// Who keeps a device connected. The kernel stores it with the device, as its backend identifier.
 #[derive(Clone, Debug)]
 pub(crate) enum Kept {
-    /// Release 0.1.0 did not store the export.
-    ByProcess {
-        pid: u32,
-        uri: String,
-        export: Option<Export>,
-        /// As [`Record::nonce`]. Release 0.4 stored none.
-        nonce: Option<u64>,
-    },
+    ByProcess(ProcessRecord),
     ByService(Box<Record>),
+}
+
+/// Release 0.4 stored the first three fields as an array.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ProcessRecord {
+    pub(crate) pid: u32,
+    pub(crate) uri: String,
+    pub(crate) export: Export,
+    /// As [`Record::nonce`].
+    #[serde(default)]
+    pub(crate) nonce: u64,
 }
 
 /// All that the service needs to adopt a device. A later release reads it too, so a new field needs a default.
@@ -140,48 +144,52 @@ pub(crate) struct Record {
 
 impl Kept {
     fn from_backend(text: &str) -> Option<Self> {
-        if let Some(record) = text.strip_prefix("csnap-devices ") {
-            return serde_json::from_str(record).ok().map(Self::ByService);
+        match text.split_once(' ')? {
+            ("csnap-devices", record) => serde_json::from_str(record).ok().map(Self::ByService),
+            ("csnap-attach", record) => serde_json::from_str(record).ok().map(Self::ByProcess),
+            _ => None,
         }
-        if let Some(fields) = text.strip_prefix("csnap-attach ") {
-            let (fields, nonce) = fields.rsplit_once(']')?;
-            let (pid, uri, export) = serde_json::from_str(&format!("{fields}]")).ok()?;
-            return Some(Self::ByProcess { pid, uri, export, nonce: nonce.trim().parse().ok() });
-        }
-        let (pid, uri) = text.strip_prefix("csnap ")?.split_once(' ')?;
-        Some(Self::ByProcess { pid: pid.parse().ok()?, uri: uri.to_owned(), export: None, nonce: None })
     }
 
     /// As the kernel keeps it: at most 4095 bytes of any text.
     pub(crate) fn to_backend(&self) -> anyhow::Result<String> {
         Ok(match self {
-            Self::ByProcess { pid, uri, export, nonce } => {
-                format!("csnap-attach {} {}", serde_json::to_string(&(pid, uri, export))?, nonce.unwrap_or(0))
-            }
+            Self::ByProcess(record) => format!("csnap-attach {}", serde_json::to_string(record)?),
             Self::ByService(record) => format!("csnap-devices {}", serde_json::to_string(record)?),
         })
     }
 
     /// The number by which csnap's exporter knows the device.
-    pub(crate) fn nonce(&self) -> Option<u64> {
+    pub(crate) fn nonce(&self) -> u64 {
         match self {
-            Self::ByProcess { nonce, .. } => *nonce,
-            Self::ByService(record) => Some(record.nonce),
+            Self::ByProcess(record) => record.nonce,
+            Self::ByService(record) => record.nonce,
         }
     }
 
     pub(crate) fn uri(&self) -> &str {
         match self {
-            Self::ByProcess { uri, .. } => uri,
+            Self::ByProcess(record) => &record.uri,
             Self::ByService(record) => &record.uri,
         }
     }
 
     /// The device's own background process, unless it has exited. Another process may have its number by now.
     pub(crate) fn process(&self) -> Option<rustix::process::Pid> {
-        let Self::ByProcess { pid, .. } = self else { return None };
+        let Self::ByProcess(ProcessRecord { pid, .. }) = self else { return None };
         let words = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
         words.split('\0').find(|word| *word == "--keep")?;
         rustix::process::Pid::from_raw(i32::try_from(*pid).ok()?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_device_that_release_0_4_has_connected_is_known() {
+        let text = r#"csnap-attach [7,"nbd://h/v",{"size_bytes":512,"flags":1,"block_bytes_min":1,"description":[]}]"#;
+        assert_eq!(Kept::from_backend(text).unwrap().uri(), "nbd://h/v");
     }
 }

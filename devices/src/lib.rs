@@ -95,7 +95,7 @@ fn device_of(dir: &Path, target: &Target) -> anyhow::Result<Device> {
     let mut devices = Device::all()?;
     devices.retain(|(_, kept)| match kept {
         Kept::ByService(record) => record.target == *target && is_here(&record.dir),
-        Kept::ByProcess { uri, .. } => uri.parse().is_ok_and(|remote: Remote| {
+        Kept::ByProcess(record) => record.uri.parse().is_ok_and(|remote: Remote| {
             [Sharing::Exclusive, Sharing::Movable, Sharing::Multi]
                 .iter()
                 .any(|sharing| sharing.export_name(target) == remote.export)
