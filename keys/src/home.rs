@@ -38,8 +38,17 @@ impl Home {
         self.dir.join("keyring.cred")
     }
 
+    /// A host stays sealed if its credential is deleted, so the keys that it gets again never lie on its disk.
+    fn marker(&self) -> PathBuf {
+        self.dir.join("sealed")
+    }
+
     pub fn is_sealed(&self) -> bool {
-        self.in_memory.is_some() && self.credential().exists()
+        self.in_memory.is_some() && self.marker().exists()
+    }
+
+    fn needs_unsealing(&self) -> bool {
+        self.is_sealed() && !self.plain().exists() && self.credential().exists()
     }
 
     fn plain(&self) -> PathBuf {
@@ -48,15 +57,7 @@ impl Home {
 
     /// The first call as root after a boot unseals the keyring.
     pub fn load(&self) -> Result<Keyring> {
-        if self.is_sealed() && !self.plain().exists() {
-            let sealed = |why| {
-                KeyError::Denied(format!(
-                    "the master keys are still sealed: {why}; if this machine can no longer decrypt them, run csnap key seal"
-                ))
-            };
-            return self.update(|keyring| keyring.clone()).map_err(sealed);
-        }
-        self.read()
+        if self.needs_unsealing() { self.update(|keyring| keyring.clone()) } else { self.read() }
     }
 
     fn read(&self) -> Result<Keyring> {
@@ -89,24 +90,24 @@ impl Home {
 
     /// Deletes this host's keys, and no other's. It stays sealed.
     pub fn forget(&self) -> Result<()> {
-        if self.dir.exists() { self.update(|keyring| *keyring = Keyring::default()) } else { Ok(()) }
+        if !self.dir.exists() {
+            return Ok(());
+        }
+        let _lock = self.lock()?;
+        [self.credential(), self.plain(), self.dir.join("keyring")].iter().try_for_each(|file| remove(file))
     }
 
-    /// From now on, only this machine can decrypt the stored keyring. A credential that it can no longer decrypt is kept under another name,
-    /// and the host begins without keys, so that those which it gets again never lie on its disk.
+    /// From now on, only this machine can decrypt the stored keyring.
     pub fn seal(&self) -> Result<()> {
         if self.in_memory.is_none() {
             return Err(KeyError::Denied("only an installed host can seal its keys".to_owned()));
         }
-        let (_lock, plain) = (self.lock()?, self.dir.join("keyring"));
-        if self.unseal().is_err() {
-            let mut names =
-                (1..u32::MAX).map(|number| self.dir.join(format!("keyring.cred.former-{number}")));
-            let former = names.find(|name| !name.exists()).expect("a name is free");
-            fs::hard_link(self.credential(), &former).map_err(cannot("keep", &former))?;
-        }
+        let (_lock, marker) = (self.lock()?, self.marker());
+        self.unseal()?;
         self.write(&self.read()?, true)?;
-        fs::remove_file(&plain).map(Some).or_else(absent).map(drop).map_err(cannot("remove", &plain))
+        replace(&marker, "").map_err(cannot("write", &marker))?;
+        self.unseal()?;
+        remove(&self.dir.join("keyring"))
     }
 
     fn lock(&self) -> Result<File> {
@@ -116,12 +117,17 @@ impl Home {
 
     /// Under the lock.
     fn unseal(&self) -> Result<()> {
-        let (plain, credential) = (self.plain(), self.credential());
-        if self.is_sealed() && !plain.exists() {
-            let text = fs::read(&credential).and_then(|sealed| systemd_creds("decrypt", &sealed));
-            self.write_plain(&plain, &text.map_err(cannot("unseal", &credential))?)?;
+        if !self.needs_unsealing() {
+            return Ok(());
         }
-        Ok(())
+        let credential = self.credential();
+        let text = fs::read(&credential).and_then(|sealed| systemd_creds("decrypt", &sealed)).map_err(|why| {
+            KeyError::Denied(format!(
+                "the master keys in {} are still sealed: {why}; see csnap health, and if this machine has lost its TPM, delete that file",
+                credential.display()
+            ))
+        })?;
+        self.write_plain(&self.plain(), &text)
     }
 
     fn write(&self, keyring: &Keyring, is_sealed: bool) -> Result<()> {
@@ -157,6 +163,10 @@ fn make_directory(dir: &Path) -> io::Result<()> {
         return Ok(());
     }
     fs::create_dir_all(dir).and_then(|()| fs::set_permissions(dir, PermissionsExt::from_mode(0o755)))
+}
+
+fn remove(file: &Path) -> Result<()> {
+    fs::remove_file(file).map(Some).or_else(absent).map(drop).map_err(cannot("remove", file))
 }
 
 fn absent<T>(error: io::Error) -> io::Result<Option<T>> {
