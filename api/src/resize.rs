@@ -1,5 +1,7 @@
 //! Resizes a volume. It can grow beside its writer. To shrink it, this process becomes its only writer.
 
+use std::sync::Arc;
+
 use csnap_admin::{pool, text};
 use csnap_client::{ClientConfig, SpareHead, Volume};
 use csnap_proto::Name;
@@ -126,8 +128,15 @@ pub(crate) async fn resize_detached(
     name: &Name,
     size_bytes: u64,
 ) -> anyhow::Result<()> {
-    let volume = attach(config, &live(name)).await?;
-    let old = volume.geometry().size_bytes;
+    resize_and_release(session, attach(config, &live(name)).await?, size_bytes).await
+}
+
+pub(crate) async fn resize_and_release(
+    session: &mut Session,
+    volume: Arc<Volume>,
+    size_bytes: u64,
+) -> anyhow::Result<()> {
+    let (name, old) = (&volume.target().volume.clone(), volume.geometry().size_bytes);
     let resized = async {
         // Also before a shrink: this refuses a head that is truncated already, whose snapshots have lost data.
         volume.extend(size_bytes.max(old)).await?;

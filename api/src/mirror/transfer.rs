@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use csnap_client::Volume;
 use csnap_mirror::core::plan::{Job, Leg};
 use csnap_mirror::shell::wire::{Fetch, Piece, Reply, Request};
 use csnap_mirror::shell::{Broken, Link};
@@ -24,6 +25,7 @@ use crate::cluster::Cluster;
 use crate::copy::{PIECES_AT_ONCE, attach, release, without};
 use crate::create::{VolumeOptions, create};
 use crate::diff;
+use crate::resize::resize_and_release;
 use crate::session::{Session, live, unexpected};
 use crate::staging::{Incoming, Room, Writer};
 use crate::stream::{Item, What};
@@ -136,10 +138,13 @@ impl Transfers<'_> {
         if progress.is_complete {
             return Ok(());
         }
-        ensure!(session.volume(name).await?.id == volume, "{name} was renamed during the run");
-        let writer = Writer::open(session, name, snapshot.size_bytes, &self.room).await?;
+        let mut copy = attach_staged(session, (volume, name), progress).await?;
+        if copy.size_bytes() != snapshot.size_bytes {
+            resize_and_release(session, copy, snapshot.size_bytes).await?;
+            copy = attach_staged(session, (volume, name), progress).await?;
+        }
+        let writer = Writer::new(copy, &self.room);
         let received = async {
-            ensure!(writer.volume.geometry().volume == volume, "{name} was renamed during the run");
             if let (Since::Snapshot(base), true) = (since, must_copy) {
                 copy_back(
                     session,
@@ -170,6 +175,25 @@ impl Transfers<'_> {
         };
         let received = received.await;
         writer.close(received).await
+    }
+}
+
+/// Until it is attached, an operator can make a copy an ordinary volume, which anybody may write. The server takes a report of progress
+/// only for a copy that this process stages, and changes no role of an attached one.
+async fn attach_staged(
+    session: &mut Session,
+    (volume, name): (VolumeId, &Name),
+    progress: Progress,
+) -> anyhow::Result<Arc<Volume>> {
+    let config = session.attach_config().await?;
+    let copy = session.during(attach(&config, &live(name))).await?;
+    let checked = async {
+        ensure!(copy.geometry().volume == volume, "{name} was renamed during the run");
+        site::order(session, MirrorRequest::Progress(volume, progress)).await
+    };
+    match checked.await {
+        Ok(()) => Ok(copy),
+        Err(error) => release(&copy, Err(error)).await,
     }
 }
 

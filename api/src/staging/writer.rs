@@ -96,6 +96,10 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
+    pub(crate) fn new(volume: Arc<Volume>, room: &Arc<Room>) -> Self {
+        Self { volume, room: Arc::clone(room), compares: false }
+    }
+
     /// Gives the volume this size first. It gets the bytes as they are to be stored.
     pub(crate) async fn open(
         session: &mut Session,
@@ -105,7 +109,7 @@ impl Writer {
     ) -> anyhow::Result<Self> {
         let config = Self::resize(session, name, size_bytes).await?;
         let volume = session.during(attach(&config, &live(name))).await?;
-        Ok(Self { volume, room: Arc::clone(room), compares: false })
+        Ok(Self::new(volume, room))
     }
 
     /// The same for plaintext.
@@ -117,7 +121,7 @@ impl Writer {
     ) -> anyhow::Result<Self> {
         let config = Self::resize(session, name, size_bytes).await?;
         let volume = Box::pin(crate::keys::attach_unlocked(session, &config, &live(name))).await?;
-        Ok(Self { volume, room: Arc::clone(room), compares: false })
+        Ok(Self::new(volume, room))
     }
 
     async fn resize(

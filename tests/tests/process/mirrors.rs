@@ -12,6 +12,7 @@ use super::install::Hosts;
 use super::namespaces::Cut;
 use super::pools::qemu_io;
 use super::programs::{must, path};
+use super::strace::Strace;
 use super::user::write_secret;
 use super::writer::Writer;
 
@@ -282,6 +283,28 @@ fn a_rebuilt_site_starts_anew_and_an_end_leaves_no_part_of_a_copy() {
     assert_eq!(sites.json("n3", "volume list"), json!([]));
     wait_until("the first site has ended the mirror", || sites.json("n1", "mirror list") == json!([]));
     assert_eq!(sites.snapshots("n1", "vm-1"), 1);
+}
+
+#[test]
+fn a_transfer_that_is_about_to_begin_does_not_write_a_promoted_copy() {
+    let sites = Sites::start(Hosts::new("overtaken"), "--pool second");
+    sites.must("n1", "volume create vm-1 --size 1M");
+    sites.io("n1", "vm-1", "write -P 1 0 64k");
+    sites.pair("--every 1h");
+    sites.wait_for("n2", "vm-1", "state", "ok");
+    sites.io("n1", "vm-1", "write -P 2 0 64k");
+    let runner = must("pgrep", &["-f", &format!("mirror-runner --config {}/", path(&sites.0.root("n2")))]);
+    let pool = sites.0.root("second");
+    let delay = ["-P", path(&pool), "-e", "trace=open", "-e", "inject=open:delay_enter=600ms"];
+    let runner = [runner.trim().parse().unwrap()];
+    let trace = Strace::attach(sites.0.root("trace"), &runner, Duration::from_secs(120), &delay).unwrap();
+    sites.must("n2", "mirror set dr");
+    // The runner opens the pool twice to measure its space. Then it stages the run, and opens the pool again to attach the copy.
+    wait_until("the runner attaches", || trace.seen().matches("open(").count() >= 3);
+    let promoted = sites.json("n2", "mirror promote dr --force");
+    trace.detach();
+    wait_until("the runner has gone on", || sites.row("n2", "vm-1")["state"] == "two-primaries");
+    sites.assert_same(("n2", promoted["promoted"][0]["snapshot"].as_str().unwrap()), ("n2", "vm-1"));
 }
 
 #[test]
