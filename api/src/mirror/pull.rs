@@ -166,14 +166,8 @@ impl Round<'_> {
             held.extend(volume.snapshots.iter().map(|it| ((it.token, volume.key().cloned()), at(&it.name))));
         }
         let room = Room::measure(&mut self.session).await?;
-        let mut transfers = Transfers {
-            cluster: self.cluster,
-            mirror: self.name,
-            settings: self.mirror.settings,
-            clocks: self.clocks,
-            room,
-            held,
-        };
+        let mut transfers =
+            Transfers { mirror: self.name, settings: self.mirror.settings, clocks: self.clocks, room, held };
         if !run.is_empty() {
             self.publish_run(&mut transfers, &run).await?;
         }

@@ -14,14 +14,13 @@ use csnap_mirror::core::plan::{Job, Leg};
 use csnap_mirror::shell::wire::{Fetch, Piece, Reply, Request};
 use csnap_mirror::shell::{Broken, Link};
 use csnap_proto::limits::VOLUME_BYTES_MAX;
-use csnap_proto::message::mirror::{Arrival, MirrorReply, MirrorRequest, Progress, Settings, Since};
+use csnap_proto::message::mirror::{Arrival, Change, MirrorReply, MirrorRequest, Progress, Settings, Since};
 use csnap_proto::message::operate::Source;
 use csnap_proto::{Name, RequestToken, Target, VolumeId, WallMillis};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::site;
-use crate::cluster::Cluster;
 use crate::copy::{PIECES_AT_ONCE, attach, release, without};
 use crate::create::{VolumeOptions, create};
 use crate::diff;
@@ -40,7 +39,6 @@ pub(super) struct Paused;
 
 /// What the transfers of one round share.
 pub(super) struct Transfers<'a> {
-    pub(super) cluster: &'a Cluster,
     pub(super) mirror: &'a Name,
     pub(super) settings: Settings,
     /// The other site's time and this site's, at one instant.
@@ -89,7 +87,8 @@ impl Transfers<'_> {
     async fn create(&self, session: &mut Session, job: &Job<'_>) -> anyhow::Result<VolumeId> {
         let (source, first) = (&job.source.row, &job.legs[0]);
         if let Some(old) = job.discards {
-            self.cluster.discard(&old.row.name).await?;
+            // By its id, because another volume may have its name by now. A copy without a snapshot is deleted when it leaves.
+            site::change(session, self.mirror, vec![(old.row.volume, Change::Exclude)]).await?;
         }
         let origin = source.origin.filter(|_| first.since == Since::Origin);
         let parent = origin

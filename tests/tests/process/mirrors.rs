@@ -308,6 +308,41 @@ fn a_transfer_that_is_about_to_begin_does_not_write_a_promoted_copy() {
 }
 
 #[test]
+fn a_volume_that_takes_the_name_of_a_useless_copy_is_not_discarded_in_its_place() {
+    let sites = Sites::start(Hosts::new("replaced"), "--pool second");
+    let fill = |volume: &str, bytes| {
+        std::fs::write(sites.0.root("data"), noise(1, bytes)).unwrap();
+        must(
+            "nbdcopy",
+            &["--flush", path(&sites.0.root("data")), sites.must("n1", &format!("attach {volume}")).trim()],
+        );
+    };
+    sites.must("n1", "volume create vm-1 --size 8M");
+    sites.must("n1", "snapshot create vm-1@gold");
+    sites.pair("--every 1h --rate 64K");
+    sites.wait_for("n2", "vm-1", "state", "ok");
+    sites.must("n1", "clone vm-1@gold vm-2");
+    fill("vm-2", 8 << 20);
+    sites.must("n2", "mirror set dr");
+    wait_until("the clone is arriving", || sites.row("n2", "vm-2")["progress"].is_object());
+    fill("vm-1", 2 << 20);
+    // A new rate ends the transfer, and begins a round.
+    sites.must("n2", "mirror set dr --rate 65K");
+    wait_until("the clone is flattened", || sites.0.csnap("n1", "volume flatten vm-2").is_ok());
+    sites.must("n2", "mirror set dr --rate 66K");
+    let arrived = || sites.row("n2", "vm-1")["progress"]["done_bytes"].as_u64().unwrap_or(0);
+    let before = arrived();
+    wait_until("the next round has its plan", || arrived() > before + (512 << 10));
+    sites.must("n2", "volume delete vm-2 --now");
+    sites.must("n2", "volume create vm-2 --size 1M");
+    sites.must("n2", "snapshot create vm-2@precious");
+    wait_until("the runner has gone on", || {
+        assert_eq!(sites.snapshots("n2", "vm-2"), 1);
+        sites.0.health("n2").contains("vm-2")
+    });
+}
+
+#[test]
 fn a_wrong_token_is_refused_with_its_cause() {
     let sites = Sites::start(Hosts::new("tokens"), "--pool second");
     let add = |host, name: &str, token: &str| {

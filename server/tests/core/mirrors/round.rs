@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use csnap_mirror::core::plan::{self, Job, Leg};
 use csnap_mirror::core::{Site, chores, source};
-use csnap_proto::message::mirror::{Arrival, MirrorReply, MirrorRequest, Progress, Since};
+use csnap_proto::message::mirror::{Arrival, Change, MirrorReply, MirrorRequest, Progress, Since};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Source};
 use csnap_proto::{Epoch, VolumeId};
 
@@ -105,7 +105,7 @@ impl Round<'_> {
     fn create(&mut self, job: &Job<'_>) -> Result<VolumeId, Stopped> {
         let (pool, row) = (&mut self.world.pools[self.at], &job.source.row);
         if let Some(old) = job.discards {
-            pool.ask(self.runner, OperatorRequest::VolumeDelete { name: old.row.name.clone() })?;
+            pool.change(vec![(old.row.volume, Change::Exclude)])?;
         }
         let mut how = Source::ImportThin;
         if job.legs[0].since == Since::Origin {

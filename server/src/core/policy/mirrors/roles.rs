@@ -53,7 +53,9 @@ impl View<'_> {
             _ => self.turn.check_not_deleted(volume).and_then(|()| self.change(volume, change)),
         };
         let mut records = each_once(changes, |(volume, _)| *volume, change)?;
-        if !records.is_empty() && changes.iter().any(|(_, change)| is_order(*change)) {
+        // A runner discards the start of a copy in this way, and would begin another round at once.
+        let is_news = records.iter().any(|it| !matches!(it, Record::VolumeDelete { .. }));
+        if is_news && changes.iter().any(|(_, change)| is_order(*change)) {
             let [version, orders] = [mirror.version, mirror.orders].map(|count| count.wrapping_add(1));
             let mirror = Box::new(Mirror { version, orders, ..mirror.clone() });
             records.push(Record::Policy(PolicyRecord::Mirror(name.clone(), Some(mirror))));
