@@ -87,8 +87,8 @@ impl Transfers<'_> {
     async fn create(&self, session: &mut Session, job: &Job<'_>) -> anyhow::Result<VolumeId> {
         let (source, first) = (&job.source.row, &job.legs[0]);
         if let Some(old) = job.discards {
-            // By its id, because another volume may have its name by now. A copy without a snapshot is deleted when it leaves.
-            site::change(session, self.mirror, vec![(old.row.volume, Change::Exclude)]).await?;
+            // By its id, because another volume may have its name by now.
+            site::change(session, self.mirror, vec![(old.row.volume, Change::Discard)]).await?;
         }
         let origin = source.origin.filter(|_| first.since == Since::Origin);
         let parent = origin

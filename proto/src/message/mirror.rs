@@ -229,6 +229,8 @@ pub enum Change {
     },
     /// What the other site's volume is.
     Saw(Partner),
+    /// Deletes a copy that has no snapshot, so that the runner can begin it anew. Refused for any other volume.
+    Discard,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -90,7 +90,7 @@ fn describe(turn: &Turn, request: &OperatorRequest) -> Option<(&'static str, Vec
                 Change::Promote { .. } => Some(("mirror promote", volume)),
                 Change::Follow(_) => Some(("mirror reverse", volume)),
                 Change::Exclude => Some(("mirror remove", volume)),
-                Change::Readmit | Change::Confirm { .. } | Change::Saw(_) => None,
+                Change::Readmit | Change::Confirm { .. } | Change::Saw(_) | Change::Discard => None,
             })?;
             let others =
                 if changes.len() > 1 { format!(" and {} more", changes.len() - 1) } else { String::new() };

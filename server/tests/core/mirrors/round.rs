@@ -105,7 +105,7 @@ impl Round<'_> {
     fn create(&mut self, job: &Job<'_>) -> Result<VolumeId, Stopped> {
         let (pool, row) = (&mut self.world.pools[self.at], &job.source.row);
         if let Some(old) = job.discards {
-            pool.change(vec![(old.row.volume, Change::Exclude)])?;
+            pool.change(vec![(old.row.volume, Change::Discard)])?;
         }
         let mut how = Source::ImportThin;
         if job.legs[0].since == Since::Origin {

@@ -40,7 +40,7 @@ impl Policy {
 }
 
 fn is_order(change: Change) -> bool {
-    !matches!(change, Change::Confirm { .. } | Change::Saw(_))
+    !matches!(change, Change::Confirm { .. } | Change::Saw(_) | Change::Discard)
 }
 
 impl View<'_> {
@@ -53,9 +53,7 @@ impl View<'_> {
             _ => self.turn.check_not_deleted(volume).and_then(|()| self.change(volume, change)),
         };
         let mut records = each_once(changes, |(volume, _)| *volume, change)?;
-        // A runner discards the start of a copy in this way, and would begin another round at once.
-        let is_news = records.iter().any(|it| !matches!(it, Record::VolumeDelete { .. }));
-        if is_news && changes.iter().any(|(_, change)| is_order(*change)) {
+        if !records.is_empty() && changes.iter().any(|(_, change)| is_order(*change)) {
             let [version, orders] = [mirror.version, mirror.orders].map(|count| count.wrapping_add(1));
             let mirror = Box::new(Mirror { version, orders, ..mirror.clone() });
             records.push(Record::Policy(PolicyRecord::Mirror(name.clone(), Some(mirror))));
@@ -126,15 +124,18 @@ impl View<'_> {
                     ..with(Role::COPY)
                 }
             }
+            // It has only part of a first copy.
+            (Change::Exclude | Change::Discard, Role::Copy { .. })
+                if self.turn.state().snapshot_count(volume) == 0 =>
+            {
+                return self.check_is_unused(of).map(|()| vec![Record::VolumeDelete { volume }]);
+            }
+            (Change::Discard, _) => {
+                return Err(invalid(format!("{} must be copied anew; delete it here", of.name)));
+            }
             (Change::Exclude, Role::Copy { .. }) => {
-                let newest = || self.turn.kept_snapshots(volume).last();
-                match before.base.or_else(newest) {
-                    Some(base) => records = self.return_to(of, before, base)?,
-                    // It has only part of a first copy.
-                    None if self.turn.state().snapshot_count(volume) == 0 => {
-                        return self.check_is_unused(of).map(|()| vec![Record::VolumeDelete { volume }]);
-                    }
-                    None => {}
+                if let Some(base) = before.base.or_else(|| self.turn.kept_snapshots(volume).last()) {
+                    records = self.return_to(of, before, base)?;
                 }
                 Mirrored { base: None, ..with(Role::Excluded) }
             }
