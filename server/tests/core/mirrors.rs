@@ -379,6 +379,46 @@ fn copies_stay_usable_and_no_write_is_overwritten() {
     }
 }
 
+#[test]
+fn a_runner_discards_neither_a_primary_nor_a_complete_copy() {
+    let mut world = World { is_calm: true, ..World::new(0, Broken::default()) };
+    world.pull_both();
+    for (pool, cause) in world.pools.iter_mut().zip(["is no longer a copy", "must be copied anew"]) {
+        let before = pool.list().0.remove(0).row;
+        let changes = vec![(before.volume, Change::Discard)];
+        let refusal = pool.refusal(MirrorRequest::Change { mirror: name("dr"), changes });
+        assert!(refusal.contains(cause), "{refusal}");
+        assert_eq!(pool.list().0[0].row, before);
+    }
+}
+
+#[test]
+fn a_hold_keeps_an_incomplete_copy() {
+    let interrupt_a_first_copy = |seed| {
+        let mut world = World::new(seed, Broken::default());
+        for at in [0, 1] {
+            let _ = world.pull(at);
+        }
+        let mut volumes = world.pools[1].list().0.into_iter();
+        Some((volumes.find(|it| it.role().is_copy() && it.snapshots.is_empty())?.row, world))
+    };
+    let (copy, mut world) = (0..500).find_map(interrupt_a_first_copy).expect("a seed cuts the link");
+    let pool = &mut world.pools[1];
+    let hold = |is_held| {
+        let target = target(copy.name.as_str());
+        OperatorRequest::Policy(PolicyRequest::HoldAs { target, owner: name("default"), is_held })
+    };
+    pool.command(hold(true)).expect("it cannot fail");
+    for change in [Change::Discard, Change::Exclude] {
+        let changes = vec![(copy.volume, change)];
+        let refusal = pool.refusal(MirrorRequest::Change { mirror: name("dr"), changes });
+        assert!(refusal.contains("is held"), "{refusal}");
+    }
+    pool.command(hold(false)).expect("it cannot fail");
+    pool.change(vec![(copy.volume, Change::Discard)]).expect("it cannot fail");
+    assert!(!pool.names().contains(&copy.name));
+}
+
 #[cfg(feature = "canary")]
 mod canaries {
     use csnap_server::core::canary::{Broken, Canary};

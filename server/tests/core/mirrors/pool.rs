@@ -124,6 +124,15 @@ impl Pool {
         self.command(OperatorRequest::Mirror(request))
     }
 
+    pub(super) fn refusal(&mut self, request: MirrorRequest) -> String {
+        let process = self.start();
+        self.last_number += 1;
+        let answer = self.desk.operate(process.0, self.last_number, OperatorRequest::Mirror(request));
+        self.end(process);
+        let FromServer::Refused(refusal) = answer else { panic!("{answer:?}") };
+        refusal.to_string()
+    }
+
     pub(super) fn change(&mut self, changes: Vec<(VolumeId, Change)>) -> Result<OperatorReply, Stopped> {
         self.order(MirrorRequest::Change { mirror: name("dr"), changes })
     }

@@ -128,11 +128,13 @@ impl View<'_> {
             (Change::Exclude | Change::Discard, Role::Copy { .. })
                 if self.turn.state().snapshot_count(volume) == 0 =>
             {
+                self.turn.check_not_held(volume, None)?;
                 return self.check_is_unused(of).map(|()| vec![Record::VolumeDelete { volume }]);
             }
-            (Change::Discard, _) => {
+            (Change::Discard, Role::Copy { .. }) => {
                 return Err(invalid(format!("{} must be copied anew; delete it here", of.name)));
             }
+            (Change::Discard, _) => return Err(invalid(format!("{} is no longer a copy", of.name))),
             (Change::Exclude, Role::Copy { .. }) => {
                 if let Some(base) = before.base.or_else(|| self.turn.kept_snapshots(volume).last()) {
                     records = self.return_to(of, before, base)?;
