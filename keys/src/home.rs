@@ -44,7 +44,7 @@ impl Home {
     }
 
     pub fn is_sealed(&self) -> bool {
-        self.in_memory.is_some() && self.marker().exists()
+        self.in_memory.is_some() && (self.marker().exists() || self.credential().exists())
     }
 
     fn needs_unsealing(&self) -> bool {
@@ -83,7 +83,11 @@ impl Home {
         let mut after = before.clone();
         let result = change(&mut after);
         if after != before {
-            self.write(&after, self.is_sealed())?;
+            let text = text_of(&after);
+            if self.is_sealed() {
+                self.write_credential(&text)?;
+            }
+            self.write_plain(text.as_bytes())?;
         }
         Ok(result)
     }
@@ -104,8 +108,9 @@ impl Home {
         }
         let (_lock, marker) = (self.lock()?, self.marker());
         self.unseal()?;
-        self.write(&self.read()?, true)?;
+        self.write_credential(&text_of(&self.read()?))?;
         replace(&marker, "").map_err(cannot("write", &marker))?;
+        // The plain file goes only once the credential has been decrypted.
         self.unseal()?;
         remove(&self.dir.join("keyring"))
     }
@@ -127,23 +132,17 @@ impl Home {
                 credential.display()
             ))
         })?;
-        self.write_plain(&self.plain(), &text)
+        self.write_plain(&text)
     }
 
-    fn write(&self, keyring: &Keyring, is_sealed: bool) -> Result<()> {
-        let text = format!(
-            "# The master keys of csnap's encrypted volumes.\n{}",
-            toml::to_string(keyring).expect("plain values")
-        );
-        if is_sealed {
-            let credential = self.credential();
-            let sealed = systemd_creds("encrypt", text.as_bytes()).map_err(cannot("seal", &credential))?;
-            replace(&credential, sealed).map_err(cannot("write", &credential))?;
-        }
-        self.write_plain(&self.plain(), text.as_bytes())
+    fn write_credential(&self, text: &str) -> Result<()> {
+        let credential = self.credential();
+        let sealed = systemd_creds("encrypt", text.as_bytes()).map_err(cannot("seal", &credential))?;
+        replace(&credential, sealed).map_err(cannot("write", &credential))
     }
 
-    fn write_plain(&self, path: &Path, text: &[u8]) -> Result<()> {
+    fn write_plain(&self, text: &[u8]) -> Result<()> {
+        let path = &self.plain();
         // Early in a boot, the sockets' directory is missing.
         let of_package = || Some(User::from_name("csnap").ok()??.uid.as_raw());
         let owner = (self.sockets == Path::new("/run/csnap")).then(of_package).flatten().or(self
@@ -155,6 +154,13 @@ impl Home {
         made.and_then(|()| replace_with(path, text, |draft| fchown(draft, owner, None)))
             .map_err(cannot("write", path))
     }
+}
+
+fn text_of(keyring: &Keyring) -> String {
+    format!(
+        "# The master keys of csnap's encrypted volumes.\n{}",
+        toml::to_string(keyring).expect("plain values")
+    )
 }
 
 /// The daemons must be able to enter it, whatever the umask.
