@@ -184,7 +184,7 @@ pub fn is_running(consumer: &Consumer) -> Option<bool> {
     }
 }
 
-/// The kernel stores the service's record of each device, which includes its number.
+/// The kernel stores csnap's record of each device, which includes its number.
 fn is_connected(number: u64) -> io::Result<bool> {
     for device in std::fs::read_dir("/sys/block")? {
         match std::fs::read(device?.path().join("backend")) {
@@ -196,7 +196,7 @@ fn is_connected(number: u64) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Connects to an exporter for a kernel device that has existed `since` then. A device of the service has a `number`.
+/// Connects to an exporter for a kernel device that has existed `since` then. A mere look at the export has no `number`.
 pub fn connect_for_device(path: &Path, since: Time, number: Option<u64>) -> io::Result<UnixStream> {
     connect(
         path,
