@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use csnap_proto::message::label::{Creation, RESTORED};
+use csnap_proto::message::label::{Creation, FOR_SCHEDULE, KEEP, PENDING, REPOSITORY, RESTORED};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Source};
 use csnap_proto::message::policy::{PolicyReply, PolicyRequest, Rule, ScheduleOptions, Scope};
 use csnap_proto::message::volume::{Attach, FromServer};
@@ -84,11 +84,13 @@ impl Year {
         Desk::at(WallMillis(wall), Config { broken, ..Config::of(name("n1")) }, term, state)
     }
 
-    fn ask(&mut self, request: OperatorRequest) {
+    fn ask(&mut self, request: OperatorRequest) -> OperatorReply {
         self.requests += 1;
         self.desk.connect(self.requests, 1, Attach::Operator);
-        let answer = self.desk.operate(self.requests, self.requests, request);
-        assert!(matches!(answer, FromServer::Operated(_)), "{answer:?}");
+        match self.desk.operate(self.requests, self.requests, request) {
+            FromServer::Operated(reply) => reply,
+            other => panic!("{other:?}"),
+        }
     }
 
     fn snapshots(&self, volume: &str) -> BTreeSet<String> {
@@ -187,8 +189,10 @@ impl Year {
         let mut snapshot = self.runs.last().expect("there is one").name.clone();
         let newest = target(&format!("v@{snapshot}"));
         match nth {
-            0 => self.ask(OperatorRequest::Policy(PolicyRequest::Hold { target: newest, is_held: true })),
-            1 => self.ask(volume_from(Source::Clone { of: newest }, "clone", 0)),
+            0 => {
+                drop(self.ask(OperatorRequest::Policy(PolicyRequest::Hold { target: newest, is_held: true })))
+            }
+            1 => drop(self.ask(volume_from(Source::Clone { of: newest }, "clone", 0))),
             2 => self.desk.read_from_node(1 << 32, &snapshot, "n2"),
             _ => {
                 // Its name is that of a scheduled one.
@@ -301,6 +305,10 @@ fn no_pattern_takes_on_a_volume_in_transit() {
     assert!(year.snapshots("csnap-moving-1").is_empty() && !year.snapshots("x").is_empty());
 }
 
+fn hourly(keep: u32) -> Rule {
+    Rule { every_ms: HOUR, keep, keep_daily: 0, keep_weekly: 0, keep_monthly: 0 }
+}
+
 impl Year {
     /// With a volume `x` that has had three hours of snapshots from a pattern, and is now in transit.
     fn in_transit() -> (Self, BTreeSet<String>) {
@@ -316,8 +324,15 @@ impl Year {
 
     fn set_pattern(&mut self, keep: u32) {
         let (scope, options) = (Scope::Pattern("x*".to_owned()), ScheduleOptions::default());
-        let rule = Rule { every_ms: HOUR, keep, keep_daily: 0, keep_weekly: 0, keep_monthly: 0 };
+        let rule = hourly(keep);
         self.ask(OperatorRequest::Policy(PolicyRequest::ScheduleSetWith { scope, rule, options }));
+    }
+
+    fn ask_policy(&mut self, request: PolicyRequest) -> PolicyReply {
+        match self.ask(OperatorRequest::Policy(request)) {
+            OperatorReply::Policy(reply) => reply,
+            other => panic!("{other:?}"),
+        }
     }
 
     fn pass_hours(&mut self, hours: u64) {
@@ -362,10 +377,8 @@ fn a_volume_enters_transit_with_a_pattern_that_no_tick_has_applied_yet() {
     for (from, to) in [("y", "x"), ("x", "csnap-moving-1")] {
         year.ask(OperatorRequest::VolumeRename { from: name(from), to: name(to) });
     }
-    let list = OperatorRequest::Policy(PolicyRequest::ScheduleList { after: 0 });
-    let answer = year.desk.operate(year.requests, year.requests + 1, list);
-    let FromServer::Operated(OperatorReply::Policy(PolicyReply::Schedules(all))) = answer else {
-        panic!("{answer:?}")
+    let PolicyReply::Schedules(all) = year.ask_policy(PolicyRequest::ScheduleList { after: 0 }) else {
+        panic!("not a list of schedules")
     };
     assert!(all.iter().any(|schedule| schedule.volumes == [name("csnap-moving-1")]), "{all:?}");
 }
@@ -388,4 +401,27 @@ fn a_schedule_takes_over_no_moved_snapshot_that_was_renamed() {
     year.pass_hours(6);
     let left = year.snapshots("x");
     assert!(left.contains("kept") && !left.contains("b"), "{left:?}");
+}
+
+#[test]
+fn a_preview_lists_the_bases_of_backups_and_streams() {
+    let mut year = Year::new(Broken::default());
+    year.ask(volume_from(Source::Thin, "x", 1 << 20));
+    year.set_pattern(10);
+    year.pass_hours(6);
+    let (volume, repository) = (year.desk.volume_named("x"), format!("{REPOSITORY}r"));
+    let bases = BTreeSet::from_iter(year.snapshots("x").into_iter().take(3));
+    for (base, (owner, value)) in
+        bases.iter().zip([(PENDING, ""), (&repository, FOR_SCHEDULE), ("a-stream", "")])
+    {
+        let epoch = year.desk.core.state().snapshot_by_name(volume, &name(base)).map(|it| it.epoch);
+        let changes = vec![(format!("{KEEP}{owner}"), Some(value.to_owned()))];
+        year.ask_policy(PolicyRequest::Label { of: (volume, epoch), changes, only_if: None });
+    }
+
+    let (scope, rule) = (Scope::Volumes(vec![name("x")]), hourly(1));
+    let preview = year.ask_policy(PolicyRequest::SchedulePreview { scope, rule, after: None });
+    let PolicyReply::Snapshots(rows) = preview else { panic!("{preview:?}") };
+    let listed = BTreeSet::from_iter(rows.into_iter().filter_map(|(_, it)| Some(it.snapshot?.to_string())));
+    assert!(listed.is_superset(&bases), "of {bases:?}: {listed:?}");
 }

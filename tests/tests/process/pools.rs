@@ -245,7 +245,11 @@ fn a_move_loses_no_snapshot_and_no_backup_that_would_have_stayed() {
         csnap(&format!("schedule set {volume} --every 1s --keep 1000 --backup-to r"));
         wait_until("it has a backup", || csnap("repo show r").contains(&format!("{volume}@auto-")));
     }
-    wait_until("there is one to prune", || snapshots("default", "daily").len() > 2);
+    csnap("schedule set daily --backup-every 1d");
+    let taken = snapshots("default", "daily").len();
+    wait_until("the last backup's snapshot is one to prune", || {
+        snapshots("default", "daily").len() > taken + 2
+    });
     csnap("schedule remove retired");
     let (monthly, ordinary) = (snapshots("default", "busy").remove(0), snapshots("default", "retired"));
     csnap("schedule set busy --every 20s --keep 1 --keep-monthly 12 --no-backup --force");

@@ -108,7 +108,8 @@ impl Policy {
         stamps
     }
 
-    /// A page of the snapshots that a new rule would prune, at once or when they are old enough.
+    /// A page of the snapshots that a new rule would prune, at once or when they are old enough. That includes the base of a backup or a
+    /// stream, because the next one releases it.
     pub(super) fn preview_schedule(
         &self,
         turn: &Turn,
@@ -131,9 +132,7 @@ impl Policy {
             .into_iter()
             .filter(|volume| after.is_none_or(|(last, _)| *volume >= last))
             .flat_map(uncovered);
-        let rest = rest.filter(|&id| {
-            Some(id) > after && turn.may_delete_unasked(id.0, id.1) && !self.is_base(turn, id.0, id.1)
-        });
+        let rest = rest.filter(|&id| Some(id) > after && turn.may_delete_unasked(id.0, id.1));
         Ok(PolicyReply::Snapshots(page_of(rest.filter_map(|id| Some((id, turn.target(id.0, id.1)?))))))
     }
 
