@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use csnap_transport::file::{replace, replace_with};
+use csnap_transport::file::{remove_drafts, replace, replace_with};
 use csnap_transport::secret::check_private;
 use nix::unistd::User;
 
@@ -106,32 +106,42 @@ impl Home {
         if self.in_memory.is_none() {
             return Err(KeyError::Denied("only an installed host can seal its keys".to_owned()));
         }
-        let (_lock, marker) = (self.lock()?, self.marker());
+        let _lock = self.lock()?;
         self.unseal()?;
         self.write_credential(&text_of(&self.read()?))?;
-        replace(&marker, "").map_err(cannot("write", &marker))?;
-        // The plain file goes only once the credential has been decrypted.
-        self.unseal()?;
-        remove(&self.dir.join("keyring"))
+        self.decrypt()
     }
 
+    /// Also removes the drafts of a killed writer, which may hold keys.
     fn lock(&self) -> Result<File> {
-        let dir = make_directory(&self.dir).and_then(|()| File::open(&self.dir));
-        dir.and_then(|dir| dir.lock().map(|()| dir)).map_err(cannot("use", &self.dir))
+        let lock = || {
+            make_directory(&self.dir)?;
+            let dir = File::open(&self.dir)?;
+            dir.lock()?;
+            remove_drafts(&self.dir).map(|()| dir)
+        };
+        lock().map_err(cannot("use", &self.dir))
     }
 
     /// Under the lock.
     fn unseal(&self) -> Result<()> {
-        if !self.needs_unsealing() {
-            return Ok(());
-        }
-        let credential = self.credential();
+        if self.needs_unsealing() { self.decrypt() } else { Ok(()) }
+    }
+
+    /// The first decryption proves the credential, and so completes the seal. The copy in memory is written last, so the next
+    /// [`Self::load`] completes a seal that was killed.
+    fn decrypt(&self) -> Result<()> {
+        let (credential, marker) = (self.credential(), self.marker());
         let text = fs::read(&credential).and_then(|sealed| systemd_creds("decrypt", &sealed)).map_err(|why| {
             KeyError::Denied(format!(
                 "the master keys in {} are still sealed: {why}; see csnap health, and if this machine has lost its TPM, delete that file",
                 credential.display()
             ))
         })?;
+        if !marker.exists() {
+            remove(&self.dir.join("keyring"))?;
+            replace(&marker, "").map_err(cannot("write", &marker))?;
+        }
         self.write_plain(&text)
     }
 

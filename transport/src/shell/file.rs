@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
+const DRAFT_PREFIX: &str = ".tmp";
+
 /// Gives `path` this content, durably. Only its owner can read the file afterwards.
 ///
 /// # Errors
@@ -23,12 +25,26 @@ pub fn replace_with(
 ) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let dir = path.parent().ok_or(io::ErrorKind::IsADirectory)?;
-    let mut draft = tempfile::NamedTempFile::new_in(dir)?;
+    let mut draft = tempfile::NamedTempFile::with_prefix_in(DRAFT_PREFIX, dir)?;
     prepare(draft.as_file())?;
     draft.write_all(content.as_ref())?;
     draft.as_file().sync_all()?;
     draft.persist(&path)?;
     File::open(dir)?.sync_all()
+}
+
+/// Removes what killed calls of [`replace`] have left in `dir`. Nobody may be replacing a file there.
+///
+/// # Errors
+/// If the directory cannot be read or changed.
+pub fn remove_drafts(dir: &Path) -> io::Result<()> {
+    for entry in dir.read_dir()? {
+        let entry = entry?;
+        if entry.file_name().as_encoded_bytes().starts_with(DRAFT_PREFIX.as_bytes()) {
+            std::fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
