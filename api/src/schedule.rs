@@ -19,6 +19,7 @@ pub use self::time_of_day::{TimeOfDay, Zone};
 use crate::cluster::Cluster;
 use crate::consent::Consent;
 use crate::error::{Result, fail, unless_missing};
+use crate::mirror;
 use crate::repo::state::dismiss_wanted;
 use crate::session::Session;
 
@@ -185,7 +186,7 @@ impl Cluster {
     /// All schedules.
     pub async fn schedules(&self) -> Result<Vec<Schedule>> {
         let mut session = self.session().await?;
-        let schedules = list(&mut session).await;
+        let schedules = list_all(&mut session).await;
         session.finish(schedules).await
     }
 
@@ -280,7 +281,7 @@ async fn pruned_by(session: &mut Session, scope: &Scope, rule: Rule) -> anyhow::
     Ok(rows.await?.into_iter().map(|(_, target)| target).collect())
 }
 
-/// Oldest first. Unlike [`Cluster::pruned_by`], it includes those that are held, open or kept for a backup.
+/// Oldest first. Unlike [`Cluster::pruned_by`], it includes those that the counts cover, and those that are held or cloned.
 pub(crate) async fn snapshots_of(session: &mut Session, volume: &Name) -> anyhow::Result<Vec<Target>> {
     let volume = session.volume(volume).await?.id;
     let rows = session.list::<((_, _), Target)>(
@@ -290,9 +291,22 @@ pub(crate) async fn snapshots_of(session: &mut Session, volume: &Name) -> anyhow
     Ok(rows.await?.into_iter().map(|(_, target)| target).collect())
 }
 
+/// The schedules that run, with the volumes that they snapshot.
 pub(crate) async fn list(session: &mut Session) -> anyhow::Result<Vec<Schedule>> {
+    list_by(session, |after| PolicyRequest::ScheduleListWith { after }).await
+}
+
+/// Also the volumes that are not primary in a mirror. Their settings apply again when they are promoted.
+pub(crate) async fn list_all(session: &mut Session) -> anyhow::Result<Vec<Schedule>> {
+    if mirror::mirrors(session).await?.is_empty() {
+        return list(session).await;
+    }
+    list_by(session, |after| PolicyRequest::ScheduleListAll { after }).await
+}
+
+async fn list_by(session: &mut Session, request: fn(u64) -> PolicyRequest) -> anyhow::Result<Vec<Schedule>> {
     let rows = session.list::<(ScheduleInfo, ScheduleDetails)>(
-        |last| PolicyRequest::ScheduleListWith { after: last.map_or(0, |(last, _)| last.number) },
+        move |last| request(last.map_or(0, |(last, _)| last.number)),
         |reply| match reply {
             PolicyReply::SchedulesWith(rows) => Some(rows),
             _ => None,
@@ -330,7 +344,7 @@ pub(crate) async fn set(
     options: policy::ScheduleOptions,
 ) -> anyhow::Result<Vec<Schedule>> {
     session.policy(PolicyRequest::ScheduleSetWith { scope: scope.clone(), rule, options }).await?;
-    let mut after = list(session).await?;
+    let mut after = list_all(session).await?;
     match scope {
         policy::Scope::Pattern(pattern) => {
             after.retain(|schedule| schedule.pattern.as_ref() == Some(&pattern))
@@ -344,7 +358,7 @@ pub(crate) async fn set(
 }
 
 async fn remove(session: &mut Session, mut volumes: Vec<Name>, if_exists: bool) -> anyhow::Result<Vec<Name>> {
-    let schedules = list(session).await?;
+    let schedules = list_all(session).await?;
     let is_scheduled = |name: &Name| schedules.iter().any(|schedule| schedule.volumes.contains(name));
     let dismissed = dismiss_wanted(session, &volumes).await?;
     if let Some(name) =

@@ -39,7 +39,7 @@ pub(super) async fn order(session: &mut Session, request: MirrorRequest) -> anyh
 }
 
 /// A server of release 0.4 would not understand the question, and its pool has no mirror.
-pub(super) async fn mirrors(session: &mut Session) -> anyhow::Result<Vec<(Name, Mirror)>> {
+pub(crate) async fn mirrors(session: &mut Session) -> anyhow::Result<Vec<(Name, Mirror)>> {
     if !session.knows_mirrors {
         if agents::require(&session.agent, Feature::Mirrors).await.is_err() {
             return Ok(Vec::new());

@@ -18,7 +18,7 @@ use crate::cluster::Cluster;
 use crate::consent::{Consent, Loss};
 use crate::session::Session;
 use crate::volume::Volume;
-use crate::{base, label};
+use crate::{base, label, schedule};
 
 /// With a repository's name: when the newest snapshot that it has was taken, in milliseconds since 1970.
 pub(super) const LAST: &str = "csnap/backup/";
@@ -210,10 +210,10 @@ impl Cluster {
     /// own. The losses are the scheduled backups to the repository.
     pub async fn remove_repository_with(&self, repository: &Name, consent: Consent) -> crate::Result<()> {
         let mut losses = Vec::new();
-        if let Some((mut session, view, _)) = self.glance().await {
-            session.close().await;
-            let volumes =
-                view.schedules.iter().filter(|it| it.backs_up_to(repository)).flat_map(|it| &it.volumes);
+        if let Some((mut session, ..)) = self.glance().await {
+            let schedules = schedule::list_all(&mut session).await;
+            let schedules = session.finish(schedules).await?;
+            let volumes = schedules.iter().filter(|it| it.backs_up_to(repository)).flat_map(|it| &it.volumes);
             losses.extend(
                 volumes.map(|volume| Loss::Backups {
                     volume: volume.to_string(),

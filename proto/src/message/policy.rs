@@ -369,6 +369,12 @@ pub enum PolicyRequest {
         /// It may have snapshots.
         recursive: bool,
     },
+    /// As [`Self::ScheduleListWith`], with the volumes that a schedule skips because they are not primary. Only for a server that knows
+    /// [`Feature::Mirrors`](crate::Feature::Mirrors).
+    ScheduleListAll {
+        /// Continue after this number; 0 at first.
+        after: u64,
+    },
 }
 
 /// Identifies a freeze: the server's term, and a number within it.

@@ -343,6 +343,35 @@ fn a_volume_that_takes_the_name_of_a_useless_copy_is_not_discarded_in_its_place(
 }
 
 #[test]
+fn a_copy_keeps_the_settings_of_its_schedule_when_one_of_them_is_changed() {
+    let sites = Sites::start(Hosts::new("resting"), "--pool second");
+    write_secret(&sites.0.root("passphrase"), "secret");
+    sites.must("n1", "repo init r repo --passphrase-file passphrase");
+    sites.must("n1", "volume create vm-1 --size 1M");
+    sites.must("n1", "schedule set vm-1 --every 1d --keep 2 --keep-weekly 4 --backup-to r");
+    sites.pair("--every 1h");
+    sites.wait_for("n2", "vm-1", "state", "ok");
+    sites.must("n1", "mirror demote dr");
+    sites.must("n2", "mirror promote dr");
+    sites.wait_for("n1", "vm-1", "role", "copy");
+
+    sites.must("n1", "schedule set vm-1 --every 1d --keep 50");
+    let listed = sites.must("n1", "schedule list");
+    assert!(listed.contains("not primary") && listed.contains("backup to r"), "{listed}");
+    sites.refuses("n1", "repo remove r", "--force");
+    let health = sites.0.health("n1");
+    assert!(!health.contains("not primary"), "{health}");
+
+    sites.must("n2", "mirror demote dr");
+    sites.must("n1", "mirror promote dr");
+    let after = &sites.json("n1", "schedule list")[0];
+    assert_eq!(
+        json!([after["keep"], after["keep_weekly"], after["backup"]["repository"], after["missed_because"]]),
+        json!([50, 4, "r", null])
+    );
+}
+
+#[test]
 fn a_wrong_token_is_refused_with_its_cause() {
     let sites = Sites::start(Hosts::new("tokens"), "--pool second");
     let add = |host, name: &str, token: &str| {

@@ -9,6 +9,7 @@ use csnap_proto::message::policy::{
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{Epoch, Name, RequestId, VolumeId};
 
+use super::schedules::{active_volumes, all_volumes};
 use super::{Policy, retention};
 use crate::core::turn::{RequestKey, Turn, no_volume, page_of};
 use crate::core::{ConnId, Lower, Operations, Outcome};
@@ -119,10 +120,14 @@ impl Policy {
         let policies = turn.state().policies();
         Some(match *request {
             PolicyRequest::ScheduleList { after } => {
-                PolicyReply::Schedules(page_of(self.schedules_after(turn, after).map(|(info, _)| info)))
+                let rest = self.schedules_after(turn, after, active_volumes);
+                PolicyReply::Schedules(page_of(rest.map(|(info, _)| info)))
             }
             PolicyRequest::ScheduleListWith { after } => {
-                PolicyReply::SchedulesWith(page_of(self.schedules_after(turn, after)))
+                PolicyReply::SchedulesWith(page_of(self.schedules_after(turn, after, active_volumes)))
+            }
+            PolicyRequest::ScheduleListAll { after } => {
+                PolicyReply::SchedulesWith(page_of(self.schedules_after(turn, after, all_volumes)))
             }
             PolicyRequest::PatternList(ref after) => {
                 let rest = policies.patterns().iter().filter(|(pattern, _)| *pattern > after);

@@ -140,18 +140,20 @@ impl Policy {
         &self,
         turn: &Turn,
         after: u64,
+        volumes_of: fn(&Turn, &Schedule) -> Vec<VolumeId>,
     ) -> impl Iterator<Item = (ScheduleInfo, ScheduleDetails)> {
         let policies = turn.state().policies();
-        let shown = |(&number, schedule): (&u64, &Schedule)| {
+        let shown = move |(&number, schedule): (&u64, &Schedule)| {
             let volumes =
-                active_volumes(turn, schedule).into_iter().filter_map(|volume| turn.state().volume(volume));
+                volumes_of(turn, schedule).into_iter().filter_map(|volume| turn.state().volume(volume));
+            let skipped = active_volumes(turn, schedule).is_empty().then_some("not primary in a mirror");
             let info = ScheduleInfo {
                 number,
                 volumes: volumes.map(|volume| volume.name.clone()).collect(),
                 rule: schedule.rule,
                 last_run: schedule.has_run.then_some(schedule.last.wall),
                 next_run: retention::next_run(schedule, policies.options(number), self.clock(turn)),
-                missed_because: self.scheduler.missed_because(number).map(str::to_owned),
+                missed_because: skipped.or(self.scheduler.missed_because(number)).map(str::to_owned),
             };
             let details = ScheduleDetails {
                 options: policies.options(number).clone(),
@@ -320,14 +322,16 @@ impl Policy {
     }
 }
 
-/// A schedule's volumes, without those in the trash, and those that a mirror keeps from guests.
-fn active_volumes(turn: &Turn, schedule: &Schedule) -> Vec<VolumeId> {
-    schedule
-        .volumes
-        .iter()
-        .copied()
-        .filter(|volume| !turn.is_trashed(*volume) && turn.why_not_primary(*volume).is_none())
-        .collect()
+/// A schedule's volumes, without those in the trash.
+pub(super) fn all_volumes(turn: &Turn, schedule: &Schedule) -> Vec<VolumeId> {
+    schedule.volumes.iter().copied().filter(|volume| !turn.is_trashed(*volume)).collect()
+}
+
+/// The same without those that a mirror keeps from guests.
+pub(super) fn active_volumes(turn: &Turn, schedule: &Schedule) -> Vec<VolumeId> {
+    let mut volumes = all_volumes(turn, schedule);
+    volumes.retain(|volume| turn.why_not_primary(*volume).is_none());
+    volumes
 }
 
 fn is_in_transit(turn: &Turn, volume: VolumeId) -> bool {
