@@ -11,7 +11,8 @@ use super::handle::{Repository, target_of};
 use super::properties::local_ms;
 use crate::consent::Loss;
 
-type RuleOf<'a> = &'a (dyn Fn(&Found<'_>) -> Option<Rule> + Sync);
+/// The old and the new rule of an image whose volume is affected.
+type ChangeOf<'a> = &'a (dyn Fn(&Found<'_>) -> Option<[Rule; 2]> + Sync);
 
 impl Repository {
     /// The scheduled backups that a volume's second retention would delete, and that its first would keep.
@@ -21,11 +22,11 @@ impl Repository {
         changes: &BTreeMap<VolumeId, [Retention; 2]>,
     ) -> anyhow::Result<Vec<Loss>> {
         // A backup may know its volume by an earlier name, or by one that another volume has now.
-        let change_of =
-            |it: &Found<'_>| changes.get(&VolumeId(it.volume.id)).filter(|_| it.volume.cluster == pool);
-        let before = |it: &Found<'_>| change_of(it).map(|[old, _]| Rule::Keep(*old));
-        let after = |it: &Found<'_>| change_of(it).map(|[_, new]| Rule::Keep(*new));
-        self.lost_between(&self.history().await?, &before, &after).await
+        let change_of = |it: &Found<'_>| {
+            let change = changes.get(&VolumeId(it.volume.id)).filter(|_| it.volume.cluster == pool)?;
+            Some(change.map(Rule::Keep))
+        };
+        self.lost_by(&self.history().await?, &change_of).await
     }
 
     /// The scheduled backups of deleted volumes that the policy `new` would delete at once, and that the present one would keep.
@@ -39,28 +40,30 @@ impl Repository {
         for cluster in BTreeSet::from_iter(history.images().into_iter().map(|it| it.volume.cluster)) {
             inventories.insert(cluster, self.named(self.core.inventory(cluster).await)?);
         }
-        let rule = |it: &Found<'_>, period_ms: Option<u64>| {
+        let change_of = |it: &Found<'_>| {
             let member = inventories[it.volume.cluster].member(it.volume)?;
-            member.is_deleted_for(period_ms?).then_some(Rule::ForgetAll)
+            let is_due = old_ms.is_some_and(|old_ms| member.is_deleted_for(old_ms));
+            (member.is_deleted_for(new_ms) && !is_due)
+                .then_some([Rule::Keep(Retention::default()), Rule::ForgetAll])
         };
-        self.lost_between(&history, &|it| rule(it, old_ms), &|it| rule(it, Some(new_ms))).await
+        self.lost_by(&history, &change_of).await
     }
 
-    async fn lost_between(
-        &self,
-        history: &History,
-        old: RuleOf<'_>,
-        new: RuleOf<'_>,
-    ) -> anyhow::Result<Vec<Loss>> {
+    /// Other volumes in a backup do not save it here, because their own rules can let it go at any time.
+    async fn lost_by(&self, history: &History, change_of: ChangeOf<'_>) -> anyhow::Result<Vec<Loss>> {
         let mut expired = Vec::new();
-        for rule_of in [old, new] {
-            let of_scheduled = |it: &Found<'_>| rule_of(it).filter(|_| it.record.scheduled);
-            expired
-                .push(self.named(self.core.expiry(history, &of_scheduled, local_ms, false).await)?.expired);
+        for side in 0..2 {
+            let rule_of = |it: &Found<'_>| {
+                it.record.scheduled.then(|| change_of(it).map_or(Rule::ForgetAll, |rules| rules[side]))
+            };
+            expired.push(self.named(self.core.expiry(history, &rule_of, local_ms, false).await)?.expired);
         }
-        let images = expired[1].difference(&expired[0]).flat_map(|id| history.records[id].members());
+        let lost = &expired[1] - &expired[0];
+        let is_lost =
+            |it: &Found<'_>| lost.contains(&it.id) && !it.image.only_parent && change_of(it).is_some();
+        let images = history.images().into_iter().filter(is_lost);
         Ok(images
-            .map(|image| Loss::StoredBackup { snapshot: target_of(image), repository: self.name.clone() })
+            .map(|it| Loss::StoredBackup { snapshot: target_of(it.image), repository: self.name.clone() })
             .collect())
     }
 }

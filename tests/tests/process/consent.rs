@@ -137,6 +137,30 @@ fn a_stricter_retention_needs_consent_for_the_backups_that_it_deletes() {
 }
 
 #[test]
+fn a_backup_of_two_volumes_needs_consent_when_the_second_lets_it_go() {
+    let cluster = Cluster::start(1);
+    add_repository(&cluster, "nas");
+    ask(&cluster, "volume create a --size 1M");
+    ask(&cluster, "volume create b --size 1M");
+    ask(&cluster, "schedule set a b --every 1s --keep 100 --backup-to nas --backup-keep 100");
+    let backups = || ask(&cluster, "repo show nas")["backups"].take();
+    wait_until("there are two backups", || !backups()[1].is_null());
+    ask(&cluster, "schedule set a --every 1y --backup-keep 1 --force");
+    ask(&cluster, "schedule set b --every 1y");
+    let oldest = json!({ "kind": "stored_backup", "snapshot": backups()[0]["snapshots"][1]["snapshot"], "repository": "nas" });
+    let lost = |line: &str| ask(&cluster, &format!("{line} --dry-run"))["losses"][0].clone();
+    assert_eq!(lost("schedule set b --backup-keep 1"), oldest);
+
+    ask(&cluster, "volume delete b -r --now");
+    ask(&cluster, "snapshot create a@manual");
+    wait_until("a shorter period would delete it", || {
+        // A backup records for how long the volume has been deleted.
+        ask(&cluster, "backup a@manual --repo nas");
+        lost("repo set nas --keep-deleted 1s") == oldest
+    });
+}
+
+#[test]
 fn a_rollback_under_a_tool_needs_consent() {
     let cluster = Cluster::start(1);
     ask(&cluster, "snapshot create demo@a");
