@@ -109,7 +109,8 @@ impl Home {
         let _lock = self.lock()?;
         self.unseal()?;
         self.write_credential(&text_of(&self.read()?))?;
-        self.decrypt()
+        self.decrypt()?;
+        remove(&self.dir.join("keyring"))
     }
 
     /// Also removes the drafts of a killed writer, which may hold keys.
@@ -118,7 +119,8 @@ impl Home {
             make_directory(&self.dir)?;
             let dir = File::open(&self.dir)?;
             dir.lock()?;
-            remove_drafts(&self.dir).map(|()| dir)
+            let in_memory = self.in_memory.as_deref().and_then(Path::parent).filter(|dir| dir.exists());
+            in_memory.into_iter().chain([&*self.dir]).try_for_each(remove_drafts).map(|()| dir)
         };
         lock().map_err(cannot("use", &self.dir))
     }
