@@ -186,10 +186,15 @@ pub async fn details(socket: &Path, within: Duration) -> anyhow::Result<AgentDet
     }
 }
 
+/// A node whose agent does not know the feature.
+pub async fn lacking(socket: &Path, feature: Feature) -> anyhow::Result<Option<Name>> {
+    let nodes = details(socket, LAST_RESORT_WITHIN).await?.nodes;
+    Ok(nodes.into_iter().find(|(_, features, _)| !features.agent.has(feature)).map(|(node, ..)| node))
+}
+
 /// Fails while any agent, and so any server, does not know the feature.
 pub async fn require(socket: &Path, feature: Feature) -> anyhow::Result<()> {
-    let nodes = details(socket, LAST_RESORT_WITHIN).await?.nodes;
-    match nodes.into_iter().find(|(_, features, _)| !features.agent.has(feature)).map(|(node, ..)| node) {
+    match lacking(socket, feature).await? {
         Some(node) => fail!(
             Unavailable,
             "the agent of {node} is of an older release; upgrade and restart it, then try again"

@@ -220,7 +220,7 @@ impl Observation {
             return Ok(());
         }
         let mut session = self.status.ask_server().await?;
-        (self.schedules, self.marked) = (schedule::list(&mut session).await?, session.marked().await?);
+        (self.schedules, self.marked) = (schedule::running(&mut session).await?, session.marked().await?);
         let usage = session.usage().await?;
         self.status.volumes.iter_mut().flatten().for_each(|volume| volume.add_usage(&usage));
         self.relabel_exports(&mut session).await?;

@@ -186,7 +186,7 @@ impl Cluster {
     /// All schedules.
     pub async fn schedules(&self) -> Result<Vec<Schedule>> {
         let mut session = self.session().await?;
-        let schedules = list_all(&mut session).await;
+        let schedules = list(&mut session).await;
         session.finish(schedules).await
     }
 
@@ -291,17 +291,17 @@ pub(crate) async fn snapshots_of(session: &mut Session, volume: &Name) -> anyhow
     Ok(rows.await?.into_iter().map(|(_, target)| target).collect())
 }
 
-/// The schedules that run, with the volumes that they snapshot.
+/// All schedules, also of volumes that are not primary in a mirror. Their settings apply again when they are promoted.
 pub(crate) async fn list(session: &mut Session) -> anyhow::Result<Vec<Schedule>> {
-    list_by(session, |after| PolicyRequest::ScheduleListWith { after }).await
-}
-
-/// Also the volumes that are not primary in a mirror. Their settings apply again when they are promoted.
-pub(crate) async fn list_all(session: &mut Session) -> anyhow::Result<Vec<Schedule>> {
-    if mirror::mirrors(session).await?.is_empty() {
-        return list(session).await;
+    if !mirror::is_supported(session).await? {
+        return running(session).await;
     }
     list_by(session, |after| PolicyRequest::ScheduleListAll { after }).await
+}
+
+/// The schedules that run, with the volumes that they snapshot.
+pub(crate) async fn running(session: &mut Session) -> anyhow::Result<Vec<Schedule>> {
+    list_by(session, |after| PolicyRequest::ScheduleListWith { after }).await
 }
 
 async fn list_by(session: &mut Session, request: fn(u64) -> PolicyRequest) -> anyhow::Result<Vec<Schedule>> {
@@ -344,7 +344,7 @@ pub(crate) async fn set(
     options: policy::ScheduleOptions,
 ) -> anyhow::Result<Vec<Schedule>> {
     session.policy(PolicyRequest::ScheduleSetWith { scope: scope.clone(), rule, options }).await?;
-    let mut after = list_all(session).await?;
+    let mut after = list(session).await?;
     match scope {
         policy::Scope::Pattern(pattern) => {
             after.retain(|schedule| schedule.pattern.as_ref() == Some(&pattern))
@@ -358,7 +358,7 @@ pub(crate) async fn set(
 }
 
 async fn remove(session: &mut Session, mut volumes: Vec<Name>, if_exists: bool) -> anyhow::Result<Vec<Name>> {
-    let schedules = list_all(session).await?;
+    let schedules = list(session).await?;
     let is_scheduled = |name: &Name| schedules.iter().any(|schedule| schedule.volumes.contains(name));
     let dismissed = dismiss_wanted(session, &volumes).await?;
     if let Some(name) =

@@ -38,13 +38,17 @@ pub(super) async fn order(session: &mut Session, request: MirrorRequest) -> anyh
     session.done(OperatorRequest::Mirror(request)).await
 }
 
-/// A server of release 0.4 would not understand the question, and its pool has no mirror.
-pub(crate) async fn mirrors(session: &mut Session) -> anyhow::Result<Vec<(Name, Mirror)>> {
+/// A server of release 0.4 would not understand a question about mirrors, and its pool has none.
+pub(crate) async fn is_supported(session: &mut Session) -> anyhow::Result<bool> {
     if !session.knows_mirrors {
-        if agents::require(&session.agent, Feature::Mirrors).await.is_err() {
-            return Ok(Vec::new());
-        }
-        session.knows_mirrors = true;
+        session.knows_mirrors = agents::lacking(&session.agent, Feature::Mirrors).await?.is_none();
+    }
+    Ok(session.knows_mirrors)
+}
+
+pub(super) async fn mirrors(session: &mut Session) -> anyhow::Result<Vec<(Name, Mirror)>> {
+    if !is_supported(session).await? {
+        return Ok(Vec::new());
     }
     let MirrorReply::Mirrors(all) = ask(session, MirrorRequest::List).await? else {
         return Err(unexpected());

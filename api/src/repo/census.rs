@@ -42,7 +42,7 @@ pub(crate) async fn origins_after_move(
     ))
 }
 
-/// The cluster's volumes, with their labels and schedules.
+/// The cluster's volumes, with their labels and the schedules that run.
 pub(super) struct View {
     pub(super) volumes: Vec<VolumeInfo>,
     pub(super) schedules: Vec<Schedule>,
@@ -51,7 +51,7 @@ pub(super) struct View {
 
 impl View {
     pub(super) async fn take(session: &mut Session) -> anyhow::Result<Self> {
-        let schedules = schedule::list(session).await?;
+        let schedules = schedule::running(session).await?;
         Ok(Self { schedules, volumes: session.volumes().await?, labels: label::list(session, false).await? })
     }
 
@@ -89,8 +89,8 @@ impl View {
     }
 
     pub(super) async fn census(&self, session: &mut Session, repository: &Name) -> anyhow::Result<Census> {
-        let mut schedules = BTreeMap::new();
-        for schedule in &self.schedules {
+        let (all, mut schedules) = (schedule::list(session).await?, BTreeMap::new());
+        for schedule in &all {
             schedules.extend(schedule.volumes.iter().map(|name| (name, schedule)));
         }
         let (mut volumes, last) = (Vec::new(), format!("{LAST}{repository}"));

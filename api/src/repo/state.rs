@@ -211,7 +211,7 @@ impl Cluster {
     pub async fn remove_repository_with(&self, repository: &Name, consent: Consent) -> crate::Result<()> {
         let mut losses = Vec::new();
         if let Some((mut session, ..)) = self.glance().await {
-            let schedules = schedule::list_all(&mut session).await;
+            let schedules = schedule::list(&mut session).await;
             let schedules = session.finish(schedules).await?;
             let volumes = schedules.iter().filter(|it| it.backs_up_to(repository)).flat_map(|it| &it.volumes);
             losses.extend(

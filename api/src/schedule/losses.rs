@@ -9,7 +9,7 @@ use csnap_proto::limits::SNAPSHOTS_PER_CREATE_MAX;
 use csnap_proto::{Name, Target, VolumeId};
 use wildmatch::WildMatch;
 
-use super::{BackupPlan, Rule, Schedule, ScheduleOptions, Scope, list_all, patterns, pruned_by};
+use super::{BackupPlan, Rule, Schedule, ScheduleOptions, Scope, list, patterns, pruned_by};
 use crate::cluster::Cluster;
 use crate::consent::Loss;
 use crate::session::Session;
@@ -31,7 +31,7 @@ pub(super) struct Before {
 impl Before {
     pub(super) async fn read(session: &mut Session) -> anyhow::Result<Self> {
         let (mut volumes, mut groups) = (BTreeMap::new(), Vec::new());
-        for Schedule { volumes: names, rule, options, pattern, .. } in list_all(session).await? {
+        for Schedule { volumes: names, rule, options, pattern, .. } in list(session).await? {
             groups.extend(pattern.is_none().then(|| names.clone()));
             volumes.extend(names.into_iter().map(|name| (name, ((rule, options.clone()), pattern.clone()))));
         }

@@ -349,6 +349,9 @@ fn a_copy_keeps_the_settings_of_its_schedule_when_one_of_them_is_changed() {
     sites.must("n1", "repo init r repo --passphrase-file passphrase");
     sites.must("n1", "volume create vm-1 --size 1M");
     sites.must("n1", "schedule set vm-1 --every 1d --keep 2 --keep-weekly 4 --backup-to r");
+    sites.must("n1", "volume create other --size 1M");
+    sites.must("n1", "snapshot create vm-1@a");
+    sites.must("n1", "backup vm-1@a --repo r");
     sites.pair("--every 1h");
     sites.wait_for("n2", "vm-1", "state", "ok");
     sites.must("n1", "mirror demote dr");
@@ -361,6 +364,13 @@ fn a_copy_keeps_the_settings_of_its_schedule_when_one_of_them_is_changed() {
     sites.refuses("n1", "repo remove r", "--force");
     let health = sites.0.health("n1");
     assert!(!health.contains("not primary"), "{health}");
+    sites.must("n1", "snapshot create other@a");
+    sites.must("n1", "backup other@a --repo r");
+    sites.must("n3", "cluster init --pool third --out ca3 n3=10.77.0.3");
+    sites.must("n3", "cluster install ca3/n3.bundle --root n3");
+    sites.must("n3", "repo add r repo --passphrase-file passphrase");
+    sites.must("n3", "restore --all --repo r");
+    assert_eq!(sites.json("n3", "schedule list")[0]["keep"], 50);
 
     sites.must("n2", "mirror demote dr");
     sites.must("n1", "mirror promote dr");
