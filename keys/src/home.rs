@@ -34,6 +34,10 @@ impl Home {
         }
     }
 
+    fn on_disk(&self) -> PathBuf {
+        self.dir.join("keyring")
+    }
+
     fn credential(&self) -> PathBuf {
         self.dir.join("keyring.cred")
     }
@@ -52,34 +56,18 @@ impl Home {
     }
 
     fn plain(&self) -> PathBuf {
-        self.in_memory.clone().filter(|_| self.is_sealed()).unwrap_or_else(|| self.dir.join("keyring"))
+        self.in_memory.clone().filter(|_| self.is_sealed()).unwrap_or_else(|| self.on_disk())
     }
 
     /// The first call as root after a boot unseals the keyring.
     pub fn load(&self) -> Result<Keyring> {
-        if self.needs_unsealing() { self.update(|keyring| keyring.clone()) } else { self.read() }
-    }
-
-    fn read(&self) -> Result<Keyring> {
-        let path = self.plain();
-        let Some(found) = path.metadata().map(Some).or_else(absent).map_err(cannot("read", &path))? else {
-            return Ok(Keyring::default());
-        };
-        check_private(&path, &found).map_err(KeyError::Denied)?;
-        keep_out_of_core_dumps();
-        // The parser's message would quote the file.
-        toml::from_slice(&fs::read(&path).map_err(cannot("read", &path))?).map_err(|_| {
-            KeyError::Damaged(format!(
-                "{} is damaged; move it away, and unless another host has the keys, run csnap key add",
-                path.display()
-            ))
-        })
+        if self.needs_unsealing() { self.update(|keyring| keyring.clone()) } else { read(&self.plain()) }
     }
 
     pub fn update<T>(&self, change: impl FnOnce(&mut Keyring) -> T) -> Result<T> {
         let _lock = self.lock()?;
         self.unseal()?;
-        let before = self.read()?;
+        let before = read(&self.plain())?;
         let mut after = before.clone();
         let result = change(&mut after);
         if after != before {
@@ -98,7 +86,7 @@ impl Home {
             return Ok(());
         }
         let _lock = self.lock()?;
-        [self.credential(), self.plain(), self.dir.join("keyring")].iter().try_for_each(|file| remove(file))
+        [self.credential(), self.plain(), self.on_disk()].iter().try_for_each(|file| remove(file))
     }
 
     /// From now on, only this machine can decrypt the stored keyring.
@@ -108,9 +96,15 @@ impl Home {
         }
         let _lock = self.lock()?;
         self.unseal()?;
-        self.write_credential(&text_of(&self.read()?))?;
+        self.write_credential(&text_of(&read(&self.plain())?))?;
         self.decrypt()?;
-        remove(&self.dir.join("keyring"))
+        if self.on_disk().exists() {
+            return Err(KeyError::Denied(format!(
+                "{} may have keys that the credential lacks; add them with csnap key add, and delete that file",
+                self.on_disk().display()
+            )));
+        }
+        Ok(())
     }
 
     /// Also removes the drafts of a killed writer, which may hold keys.
@@ -130,8 +124,8 @@ impl Home {
         if self.needs_unsealing() { self.decrypt() } else { Ok(()) }
     }
 
-    /// The first decryption proves the credential, and so completes the seal. The copy in memory is written last, so the next
-    /// [`Self::load`] completes a seal that was killed.
+    /// The plain file goes only here, when the credential has proved to have all its keys. The copy in memory is written last, so the
+    /// next [`Self::load`] completes a seal that was killed.
     fn decrypt(&self) -> Result<()> {
         let (credential, marker) = (self.credential(), self.marker());
         let text = fs::read(&credential).and_then(|sealed| systemd_creds("decrypt", &sealed)).map_err(|why| {
@@ -140,8 +134,13 @@ impl Home {
                 credential.display()
             ))
         })?;
+        if self.on_disk().exists()
+            && let (Ok(sealed), Ok(plain)) = (toml::from_slice::<Keyring>(&text), read(&self.on_disk()))
+            && sealed.includes(plain)
+        {
+            remove(&self.on_disk())?;
+        }
         if !marker.exists() {
-            remove(&self.dir.join("keyring"))?;
             replace(&marker, "").map_err(cannot("write", &marker))?;
         }
         self.write_plain(&text)
@@ -166,6 +165,21 @@ impl Home {
         made.and_then(|()| replace_with(path, text, |draft| fchown(draft, owner, None)))
             .map_err(cannot("write", path))
     }
+}
+
+fn read(path: &Path) -> Result<Keyring> {
+    let Some(found) = path.metadata().map(Some).or_else(absent).map_err(cannot("read", path))? else {
+        return Ok(Keyring::default());
+    };
+    check_private(path, &found).map_err(KeyError::Denied)?;
+    keep_out_of_core_dumps();
+    // The parser's message would quote the file.
+    toml::from_slice(&fs::read(path).map_err(cannot("read", path))?).map_err(|_| {
+        KeyError::Damaged(format!(
+            "{} is damaged; move it away, and unless another host has the keys, run csnap key add",
+            path.display()
+        ))
+    })
 }
 
 fn text_of(keyring: &Keyring) -> String {

@@ -51,6 +51,13 @@ impl Keyring {
         }
     }
 
+    /// Whether `other` has nothing to add.
+    pub(crate) fn includes(&self, other: Self) -> bool {
+        let mut both = self.clone();
+        both.merge(other);
+        both == *self
+    }
+
     /// Without the retired ones.
     pub fn keys(&self) -> impl Iterator<Item = (Standing, &Secret)> {
         self.0.values().filter_map(|entry| Some((entry.standing, entry.secret.as_ref()?)))
