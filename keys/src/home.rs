@@ -96,15 +96,11 @@ impl Home {
         }
         let _lock = self.lock()?;
         self.unseal()?;
-        self.write_credential(&text_of(&read(&self.plain())?))?;
-        self.decrypt()?;
-        if self.on_disk().exists() {
-            return Err(KeyError::Denied(format!(
-                "{} may have keys that the credential lacks; add them with csnap key add, and delete that file",
-                self.on_disk().display()
-            )));
-        }
-        Ok(())
+        let mut keyring = read(&self.plain())?;
+        // A sealed host has that file again after a restore of /etc.
+        keyring.merge(read(&self.on_disk())?);
+        self.write_credential(&text_of(&keyring))?;
+        self.decrypt()
     }
 
     /// Also removes the drafts of a killed writer, which may hold keys.
@@ -124,7 +120,7 @@ impl Home {
         if self.needs_unsealing() { self.decrypt() } else { Ok(()) }
     }
 
-    /// The plain file goes only here, when the credential has proved to have all its keys. The copy in memory is written last, so the
+    /// The plain file goes only here, when it has nothing to add to the decrypted credential. The copy in memory is written last, so the
     /// next [`Self::load`] completes a seal that was killed.
     fn decrypt(&self) -> Result<()> {
         let (credential, marker) = (self.credential(), self.marker());
