@@ -16,10 +16,10 @@ use super::markdown::{paragraphs, sentence, table};
 
 /// The files that define the config structs and the enums of their values.
 const SOURCES: &[&str] = &[
-    include_str!("../../../control/src/node.rs"),
+    include_str!("../../../base/control/src/node.rs"),
     include_str!("../../../lockd/src/shell/config.rs"),
-    include_str!("../../../control/src/store/config.rs"),
-    include_str!("../../../transport/src/config.rs"),
+    include_str!("../../../base/control/src/store/config.rs"),
+    include_str!("../../../base/transport/src/config.rs"),
 ];
 
 pub(super) fn sections() -> String {

@@ -1,4 +1,4 @@
-//! Repositories in a directory, through the commands. `tests/s3` has real buckets, and `backup/tests` the protocol.
+//! Repositories in a directory, through the commands. `tests/s3` has real buckets, and `api/backup/tests` the protocol.
 
 mod recovery;
 mod routine;
