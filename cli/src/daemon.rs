@@ -18,7 +18,7 @@ use csnap_agent::{Io, NodeConfig};
 use csnap_host::machine::child::ERRORS_TO_STDOUT;
 use csnap_host::machine::config::{check_at_start, local_access};
 use csnap_lockd::shell::LockdConfig;
-use csnap_nbd_export::shell::Stop;
+use csnap_nbd::shell::Stop;
 use csnap_proto::message::local::{FAILURE_BYTES_MAX, ToAgent};
 use csnap_storage::posix::Backend;
 use csnap_store::shell::{LockdAddresses, StoreConfig};

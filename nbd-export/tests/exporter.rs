@@ -8,8 +8,8 @@ mod support;
 use std::time::{Duration, Instant};
 
 use cluster::Cluster;
-use csnap_nbd_export::core::form::Form;
-use csnap_nbd_export::core::wire::{command as cmd, option, option_reply};
+use csnap_nbd::core::form::Form;
+use csnap_nbd::core::wire::{command as cmd, option, option_reply};
 use csnap_proto::message::operate::{Fenced, OperatorReply, OperatorRequest, Source, VolumeInfo};
 use csnap_proto::{ChunkSize, Name};
 use support::client::{Client, option_bytes};

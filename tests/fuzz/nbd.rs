@@ -1,6 +1,6 @@
 //! What an NBD client may say, drawn from the fuzzer's bytes: well framed, mostly plausible, and wrong in any one place.
 
-use csnap_nbd_export::core::wire::{OPTION_MAGIC, option};
+use csnap_nbd::core::wire::{OPTION_MAGIC, option};
 use libfuzzer_sys::arbitrary::{Result, Unstructured};
 
 const NAMES: [&str; 5] = ["", "mem", "ro", "busy", "none"];

@@ -4,8 +4,8 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use csnap_client::{RequestError, Volume};
-use csnap_nbd_export::shell::serve::serve_one;
-use csnap_nbd_export::{
+use csnap_nbd::shell::serve::serve_one;
+use csnap_nbd::{
     Bitmap, Bitmaps, BlockExtent, ErrorKind, Export, ExportError, ExportInfo, Exports, Listed, OpenError,
     Zeroing,
 };

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use csnap_backup::core::history::History;
 use csnap_backup::core::{Cache, Reader};
 use csnap_backup::format::{BackupId, Image};
-use csnap_nbd_export::shell::{Listener, serve};
-use csnap_nbd_export::{
+use csnap_nbd::shell::{Listener, serve};
+use csnap_nbd::{
     Bitmap, Bitmaps, BlockExtent, ErrorKind, Export, ExportError, ExportInfo, Exports, Listed, OpenError,
     Zeroing,
 };

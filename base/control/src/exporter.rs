@@ -8,8 +8,8 @@ use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-pub use csnap_nbd_export::meter::Counts;
-pub use csnap_nbd_export::stall::Stall;
+pub use csnap_proto::requests::Counts;
+pub use csnap_proto::requests::Stall;
 use csnap_proto::{Epoch, Name, Target, VolumeId};
 use csnap_transport::descriptors;
 use serde::de::DeserializeOwned;

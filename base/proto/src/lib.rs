@@ -17,6 +17,7 @@
 //! - [`frame`]: header, checksum, incremental decoding;
 //! - [`message`]: what is said, family by family;
 //! - [`redo`]: what a dead process would still have said;
+//! - [`requests`]: an export's counters and stalls;
 //! - [`sums`]: what nobody writes any more, and a medium may damage.
 //!
 //! *Architecture Invariant*: decoding never panics and never allocates more than a frame may hold
@@ -39,6 +40,7 @@ pub mod message;
 pub mod notes;
 pub mod quantity;
 pub mod redo;
+pub mod requests;
 pub mod sums;
 pub mod units;
 

@@ -27,7 +27,7 @@ use csnap_host::machine::child::Program;
 use csnap_host::machine::tell::tell_once;
 use csnap_lockd::client::Lockds;
 use csnap_lockd::shell::LockdConfig;
-use csnap_nbd_export::shell::listen::percent_encoded;
+use csnap_nbd::shell::listen::percent_encoded;
 use csnap_proto::{Name, Target};
 use csnap_transport::{Address, SOCKET_PATH_BYTES_MAX, config_file, free_port};
 use futures_util::future::OptionFuture;

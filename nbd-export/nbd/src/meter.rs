@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use csnap_proto::requests::Counts;
 
 /// The upper bounds of the latency buckets, in microseconds. One more bucket takes the rest.
 const BOUNDS_MICROS: [u64; 11] =
@@ -44,23 +44,6 @@ struct Counters {
     errors: AtomicU64,
     micros: AtomicU64,
     buckets: [AtomicU64; BOUNDS_MICROS.len() + 1],
-}
-
-/// What a [`Meter`] has counted of one kind of request.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counts {
-    /// `read`, `write`, `flush`, `discard` or `other`.
-    pub operation: String,
-    /// Requests that were answered.
-    pub requests: u64,
-    /// Those that failed.
-    pub errors: u64,
-    /// The lengths of those that succeeded.
-    pub bytes: u64,
-    /// The sum of all latencies, each from reading the request until its reply was ready.
-    pub micros: u64,
-    /// Latencies in microseconds, each with the number of requests that took at most that long.
-    pub within: Vec<(u64, u64)>,
 }
 
 impl Meter {

@@ -3,17 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
+use csnap_proto::requests::Stall;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
-
-/// Why requests get no answer.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Stall {
-    /// Writes wait for free space.
-    NoSpace,
-    /// A vhost-user queue has failed, for this reason.
-    FailedQueue(String),
-}
 
 /// The stalls of one export.
 #[derive(Debug, Default)]

@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use csnap_nbd_export::core::form::Form;
-use csnap_nbd_export::core::request::Header;
-use csnap_nbd_export::core::wire::command as cmd;
+use csnap_nbd::core::form::Form;
+use csnap_nbd::core::request::Header;
+use csnap_nbd::core::wire::command as cmd;
 use support::client::Client;
 use support::{MemoryExports, Server, resident_bytes};
 

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use csnap_nbd_export::core::form::Form;
-use csnap_nbd_export::core::limits::{HANDSHAKE_TIME_MAX, OPTIONS_MAX};
-use csnap_nbd_export::core::request::Header;
-use csnap_nbd_export::core::wire::{self, command as cmd, option_reply};
-use csnap_nbd_export::shell::Stop;
-use csnap_nbd_export::shell::serve::serve_one;
+use csnap_nbd::core::form::Form;
+use csnap_nbd::core::limits::{HANDSHAKE_TIME_MAX, OPTIONS_MAX};
+use csnap_nbd::core::request::Header;
+use csnap_nbd::core::wire::{self, command as cmd, option_reply};
+use csnap_nbd::shell::Stop;
+use csnap_nbd::shell::serve::serve_one;
 use support::client::{Client, go_bytes, option_bytes};
 use support::{MemoryExports, Server};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

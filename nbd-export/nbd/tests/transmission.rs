@@ -5,10 +5,10 @@ mod support;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
-use csnap_nbd_export::core::form::Form;
-use csnap_nbd_export::core::limits::CHANGE_PART_BYTES;
-use csnap_nbd_export::core::wire::{command as cmd, command_flag as flag};
-use csnap_nbd_export::shell::Stop;
+use csnap_nbd::core::form::Form;
+use csnap_nbd::core::limits::CHANGE_PART_BYTES;
+use csnap_nbd::core::wire::{command as cmd, command_flag as flag};
+use csnap_nbd::shell::Stop;
 use support::client::Client;
 use support::{MemoryExports, Server, wait_until};
 

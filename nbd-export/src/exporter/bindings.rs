@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use csnap_client::{ClientConfig, Reactor, RequestError, Sharing, Volume};
-use csnap_nbd_export::export::OpenError;
-use csnap_nbd_export::shell::client::{Connections, Ticket, is_running};
+use csnap_nbd::export::OpenError;
+use csnap_nbd::shell::client::{Connections, Ticket, is_running};
 use csnap_proto::Target;
 use csnap_proto::binding::{Parting, Standing};
 use csnap_proto::message::label::ObjectId;

@@ -15,8 +15,8 @@ use csnap_proto::{Epoch, Name, Target};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use csnap_nbd_export::core::limits::CONTEXTS_MAX;
-use csnap_nbd_export::export::{Bitmap, ChangedExtent, ErrorKind, ExportError};
+use csnap_nbd::core::limits::CONTEXTS_MAX;
+use csnap_nbd::export::{Bitmap, ChangedExtent, ErrorKind, ExportError};
 
 /// Before the name of the older snapshot.
 const SINCE: &str = "since-";

@@ -13,8 +13,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use csnap_client::OperatorError;
-use csnap_nbd_export::export::{Bitmap, Bitmaps, ExportInfo, Exports, Listed, OpenError};
-use csnap_nbd_export::shell::client::{Client, Ticket};
+use csnap_nbd::export::{Bitmap, Bitmaps, ExportInfo, Exports, Listed, OpenError};
+use csnap_nbd::shell::client::{Client, Ticket};
 use csnap_proto::binding::Void;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::owner::{Consumer, Obstacle, OwnerReply, OwnerRequest};

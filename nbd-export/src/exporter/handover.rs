@@ -24,10 +24,10 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use csnap_client::RequestError;
-use csnap_nbd_export::export::Exports;
-use csnap_nbd_export::shell::Listener;
-use csnap_nbd_export::shell::attend::{Agreed, Buffered, Parked};
-use csnap_nbd_export::shell::door::Door;
+use csnap_nbd::export::Exports;
+use csnap_nbd::shell::Listener;
+use csnap_nbd::shell::attend::{Agreed, Buffered, Parked};
+use csnap_nbd::shell::door::Door;
 use csnap_vhost::Message;
 use futures_util::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use csnap_client::{Loan, SessionTicket};
-use csnap_nbd_export::export::OpenError;
+use csnap_nbd::export::OpenError;
 use csnap_proto::{Name, Target};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;

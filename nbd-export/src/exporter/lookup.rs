@@ -1,7 +1,7 @@
 //! What an export name means. Names are the server's, so it is asked at every opening.
 
 use csnap_client::{Moment, OperatorError, RequestError};
-use csnap_nbd_export::export::{ExportInfo, OpenError};
+use csnap_nbd::export::{ExportInfo, OpenError};
 use csnap_proto::limits::MULTI_BLOCK_BYTES;
 use csnap_proto::message::label::{self, SECTOR_BYTES_DEFAULT};
 use csnap_proto::message::operate::{

@@ -1,7 +1,7 @@
 //! The exporter: `csnap export`, a node's NBD server in front of its volumes and snapshots.
 //!
 //! - [`mod@volumes`]: what can be attached, by name, and who shares an attachment;
-//! - [`volume`]: one attachment as an [`csnap_nbd_export::Export`];
+//! - [`volume`]: one attachment as an [`csnap_nbd::Export`];
 //! - `tenancy`: one that is given away under its connections, for a rollback or in turn with other exporters;
 //! - `reactors`: the threads that attachments run on;
 //! - `bitmaps`: what changed in a snapshot since older ones; `name`, `lookup`: what a name asks for, and what it means now;
@@ -44,8 +44,8 @@ use std::time::Duration;
 use anyhow::Context;
 use csnap_client::{ClientConfig, Operator, ServerSource};
 use csnap_control::node::{NodeConfig, SnapshotReads};
-use csnap_nbd_export::shell::serve::Server;
-use csnap_nbd_export::shell::{Guard, Listener, Stop};
+use csnap_nbd::shell::serve::Server;
+use csnap_nbd::shell::{Guard, Listener, Stop};
 use csnap_proto::InstanceId;
 use csnap_proto::features::{Features, UPGRADE_STEP};
 use csnap_storage::posix::Backend;
@@ -62,7 +62,7 @@ pub use self::vhost::serial_number;
 use self::vhost::{DeviceSockets, Devices};
 use self::visitor::Visitor;
 use self::volumes::Volumes;
-pub use csnap_nbd_export::stall::Stall;
+pub use csnap_proto::requests::Stall;
 
 /// Threads of the main runtime, which has the handshakes, and the snapshots of a single-host pool.
 const WORKERS: usize = 3;

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(super) use csnap_control::exporter::{ExportId, ExportStats, ExporterStats};
-use csnap_nbd_export::meter::Meter;
-use csnap_nbd_export::stall::Stall;
+use csnap_nbd::meter::Meter;
+use csnap_proto::requests::Stall;
 
 /// Counters of detached exports that are kept; the newest stay.
 const DETACHED_MAX: usize = 256;

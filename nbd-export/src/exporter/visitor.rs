@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use csnap_nbd_export::export::{Bitmap, Bitmaps, ExportInfo, Exports, Listed, OpenError};
+use csnap_nbd::export::{Bitmap, Bitmaps, ExportInfo, Exports, Listed, OpenError};
 use csnap_proto::access::Grant;
 use csnap_proto::{Caller, Name, Role, Target};
 

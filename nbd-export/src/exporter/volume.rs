@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use csnap_client::{ErrnoClass, Operator, Reactor, RequestError, Volume};
-use csnap_nbd_export::core::limits::CACHE_PIECE_BYTES;
-use csnap_nbd_export::export::{
+use csnap_nbd::core::limits::CACHE_PIECE_BYTES;
+use csnap_nbd::export::{
     Attempt, Bitmap, BlockExtent, ChangedExtent, ErrorKind, Export, ExportError, Zeroing,
 };
-use csnap_nbd_export::meter::Meter;
+use csnap_nbd::meter::Meter;
 use csnap_proto::Target;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest};
 use csnap_proto::message::policy::Limit;

@@ -15,9 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use csnap_client::{ClientConfig, Loan, Operator, Reactor, RequestError, Sharing};
-use csnap_nbd_export::export::{Bitmap, Bitmaps, Export, ExportInfo, Exports, Listed, OpenError};
-use csnap_nbd_export::shell::age::LOST_WRITES;
-use csnap_nbd_export::shell::client::Client;
+use csnap_nbd::export::{Bitmap, Bitmaps, Export, ExportInfo, Exports, Listed, OpenError};
+use csnap_nbd::shell::age::LOST_WRITES;
+use csnap_nbd::shell::client::Client;
 use csnap_proto::message::local::ClientReport;
 use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::{Epoch, Name, RECONNECT, Target, Term};
@@ -38,7 +38,7 @@ use super::tenancy::Tenancy;
 use super::volume::{Behind, VolumeExport};
 
 /// Most names in a list; a client that wants others asks for them by name.
-const LISTED_MAX: usize = csnap_nbd_export::core::limits::LISTED_MAX as usize;
+const LISTED_MAX: usize = csnap_nbd::core::limits::LISTED_MAX as usize;
 
 /// How often a name is looked up for one opening, if it means something else each time.
 const LOOKUPS_MAX: u32 = 4;

@@ -32,8 +32,8 @@ pub use self::peer::{GuestSuffix, Role};
 pub use self::record::{Disk, Key, Mode, PoolIdentity, Record, is_durable};
 pub use self::tools::tool_key;
 pub use self::writing::Announcement;
-use csnap_nbd_export::export::OpenError;
-pub use csnap_nbd_export::peer::{ConnectionId, FrontEnd, Peer};
+use csnap_nbd::export::OpenError;
+pub use csnap_nbd::peer::{ConnectionId, FrontEnd, Peer};
 
 /// What the caller must do after a step, in this order.
 #[derive(Clone, Debug, PartialEq, Eq)]

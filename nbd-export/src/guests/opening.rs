@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use csnap_nbd_export::export::OpenError;
+use csnap_nbd::export::OpenError;
 use csnap_proto::binding::Standing;
 use csnap_proto::message::label::ObjectId;
 use csnap_proto::message::owner::{Access, Consumer};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use csnap_nbd_export::export::OpenError;
+use csnap_nbd::export::OpenError;
 use csnap_proto::binding::{Binding, Void};
 use csnap_proto::message::label::ObjectId;
 use csnap_proto::message::owner::{Access, Need, Obstacle, OwnedDisk, Owner, OwnerRequest};

@@ -3,7 +3,7 @@
 //! A tool owns nothing, but some reconnect by themselves, such as a remote QEMU with a plain export name. While such a tool is connected,
 //! it has a lapsed binding that names its exporter. An exporter that finds the binding of another asks the server what became of that one.
 
-use csnap_nbd_export::export::OpenError;
+use csnap_nbd::export::OpenError;
 use csnap_proto::binding::Void;
 use csnap_proto::message::label::ObjectId;
 use csnap_proto::message::owner::{Consumer, OwnerRequest};

@@ -3,7 +3,7 @@
 //! The steps are [`GuestTable::begin_write`], the attach if the volume is elsewhere, the [`Announcement`] to the server, the wait for
 //! [`GuestTable::may_write`], and [`GuestTable::on_write_granted`].
 
-use csnap_nbd_export::export::OpenError;
+use csnap_nbd::export::OpenError;
 use csnap_proto::binding::Void;
 use csnap_proto::message::owner::{Access, OwnedDisk, OwnerRequest, Writer};
 use csnap_proto::{FORCE, Feature, GuestId, SHARED};

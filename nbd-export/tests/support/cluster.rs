@@ -15,7 +15,7 @@ use bytes::BytesMut;
 use csnap_client::{Operator, ServerSource};
 use csnap_control::node::NodeConfig;
 use csnap_exporter::run;
-use csnap_nbd_export::shell::Stop;
+use csnap_nbd::shell::Stop;
 use csnap_proto::frame::{FrameDecoder, encode};
 use csnap_proto::message::local::{ClientReport, FromAgent, ToAgent};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Source};

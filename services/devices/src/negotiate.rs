@@ -6,12 +6,12 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use csnap_nbd_export::core::wire::{
+use csnap_nbd::core::wire::{
     self, GREETING_MAGIC, OPTION_MAGIC, OPTION_REPLY_MAGIC, handshake_flag, info, option, option_reply,
     transmission_flag,
 };
-use csnap_nbd_export::shell::age;
-use csnap_nbd_export::shell::client::{REFUSED_FOR_GOOD, connect_for_device};
+use csnap_nbd::shell::age;
+use csnap_nbd::shell::client::{REFUSED_FOR_GOOD, connect_for_device};
 use csnap_proto::{Time, VolumeId};
 use csnap_transport::listener::{self, Also};
 use csnap_transport::os;

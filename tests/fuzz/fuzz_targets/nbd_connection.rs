@@ -13,10 +13,10 @@ use std::error::Error;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use csnap_nbd_export::core::form::Form;
-use csnap_nbd_export::core::request::Header;
-use csnap_nbd_export::core::wire::{self, chunk, command, command_flag, option, option_reply};
-use csnap_nbd_export::shell::serve::serve_one;
+use csnap_nbd::core::form::Form;
+use csnap_nbd::core::request::Header;
+use csnap_nbd::core::wire::{self, chunk, command, command_flag, option, option_reply};
+use csnap_nbd::shell::serve::serve_one;
 use libfuzzer_sys::arbitrary::Unstructured;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream};
 

@@ -5,8 +5,8 @@
 #[path = "../nbd.rs"]
 mod nbd;
 
-use csnap_nbd_export::core::handshake::{Answer, Ask, Handshake, Progress, Security};
-use csnap_nbd_export::{Bitmap, Bitmaps, ExportInfo, Listed, OpenError};
+use csnap_nbd::core::handshake::{Answer, Ask, Handshake, Progress, Security};
+use csnap_nbd::{Bitmap, Bitmaps, ExportInfo, Listed, OpenError};
 use libfuzzer_sys::arbitrary::{Result, Unstructured};
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

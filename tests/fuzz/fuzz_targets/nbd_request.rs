@@ -1,8 +1,8 @@
 //! Any bytes as request headers under any terms: what is accepted lies within the export.
 #![no_main]
 
-use csnap_nbd_export::core::form::Form;
-use csnap_nbd_export::core::request::{ChosenStatus, Command, Header, Terms, Verdict, judge};
+use csnap_nbd::core::form::Form;
+use csnap_nbd::core::request::{ChosenStatus, Command, Header, Terms, Verdict, judge};
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let Some((&flags, data)) = data.split_first() else { return };

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use csnap_nbd_export::core::limits::{
+use csnap_nbd::core::limits::{
     HANDSHAKE_INPUT_BYTES, INPUT_BYTES, OPTION_BYTES_MAX, OUTPUT_BYTES, PAYLOAD_BYTES_MAX, PIECE_BYTES,
 };
 use csnap_proto::frame::{HEADER_BYTES, Message, VERSION};

@@ -1,6 +1,6 @@
 //! In a full pool, the writes of vhost-user guests and kernel devices wait, and everything else goes on. Needs root.
 
-use csnap_nbd_export::shell::age;
+use csnap_nbd::shell::age;
 use csnap_transport::os;
 
 use super::cluster::{Cluster, wait_until};

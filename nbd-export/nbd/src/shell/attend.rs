@@ -1,12 +1,11 @@
 //! Runs one connection from its export on, until it ends or is parked for a handover.
 
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
 use csnap_proto::RECONNECT;
 use csnap_proto::binding::Parting;
-use csnap_transport::Stream as Socket;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -18,10 +17,8 @@ use super::client::Client;
 pub use super::connection::Buffered;
 use super::connection::{Connection, End};
 use super::listen::Stream;
-use super::moderated::Moderated;
 use super::negotiate::{NegotiateError, Negotiated};
 use super::space::SpaceWait;
-use super::unix::UnixSocket;
 use crate::core::context::Context;
 use crate::core::handshake::Close;
 use crate::core::request::Terms;
@@ -90,35 +87,9 @@ impl<E> Opened<E> {
     }
 }
 
-/// What depends on the type of a stream.
-pub(super) struct Kind<S> {
-    /// Called on the export's runtime, if that is another.
-    on_move: fn(&mut S),
-    /// The socket, if it holds all the state of the stream.
-    descriptor: fn(&S) -> Option<BorrowedFd<'_>>,
-}
-
-impl<S> Kind<S> {
-    pub(super) const OTHER: Self = Self { on_move: |_| {}, descriptor: |_| None };
-}
-
-/// If the move fails, so does the connection's first read.
-pub(super) const UNIX: Kind<UnixSocket> = Kind {
-    on_move: |socket| drop(socket.watch(0)),
-    descriptor: |socket| socket.socket().ok().map(AsFd::as_fd),
-};
-
-pub(super) const MODERATED: Kind<Moderated> = Kind { on_move: |_| {}, descriptor: Moderated::descriptor };
-
-/// If the move fails, the socket works as before, and each request costs one more wake-up.
-pub(super) const TCP: Kind<Socket> = Kind {
-    on_move: |socket| drop(socket.move_to_current_runtime()),
-    descriptor: |socket| if let Socket::Tcp(plain) = socket { Some(plain.as_fd()) } else { None },
-};
-
 /// Releases the export when the connection ends. If `pause` becomes true, returns the connection and its export instead.
-pub(super) async fn attend<X: Exports, S: Stream>(
-    (mut stream, kind): (S, Kind<S>),
+pub(super) async fn attend<X: Exports>(
+    mut stream: Box<dyn Stream>,
     Opened { mut agreed, buffered: Buffered { input, output }, export }: Opened<X::Export>,
     exports: &X,
     mut stopped: Stopped,
@@ -128,9 +99,9 @@ pub(super) async fn attend<X: Exports, S: Stream>(
     let (is_moved, interruptions) = (runtime.is_some(), (stopped.clone(), pause.clone()));
     let transmit = async move {
         if is_moved {
-            (kind.on_move)(&mut stream);
+            stream.on_move();
         }
-        let space = (kind.descriptor)(&stream).map_or(Ok(None), SpaceWait::of_kernel_device)?;
+        let space = stream.descriptor().map_or(Ok(None), SpaceWait::of_kernel_device)?;
         let mut connection = Connection::new(stream, agreed.terms, agreed.contexts.clone(), served, &input);
         drop(input);
         if let Some(space) = space {
@@ -141,7 +112,8 @@ pub(super) async fn attend<X: Exports, S: Stream>(
             connection.close_on_growth(agreed.name.clone(), size_bytes);
         }
         let (stream, terms, buffered) = connection.run_until_paused(&mut stopped, pause).await?;
-        let socket = (kind.descriptor)(&stream)
+        let socket = stream
+            .descriptor()
             .ok_or(std::io::Error::from(std::io::ErrorKind::NotConnected))?
             .try_clone_to_owned()?;
         agreed.terms = terms;

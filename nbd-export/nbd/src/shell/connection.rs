@@ -26,7 +26,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use tokio::io::ReadBuf;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -84,8 +84,8 @@ struct Skipping {
 }
 
 /// The connection. See the module.
-pub struct Connection<S, E> {
-    stream: S,
+pub struct Connection<E> {
+    stream: Box<dyn Stream>,
     terms: Terms,
     export: Arc<E>,
     input: Window,
@@ -115,12 +115,12 @@ pub struct Connection<S, E> {
     flushed: bool,
 }
 
-impl<S: Stream, E: Export> Connection<S, E> {
+impl<E: Export> Connection<E> {
     /// An attached connection; `arrived` is what came beyond the negotiation, at most [`HANDSHAKE_INPUT_BYTES`].
     ///
     /// [`HANDSHAKE_INPUT_BYTES`]: crate::core::limits::HANDSHAKE_INPUT_BYTES
     pub fn new(
-        stream: S,
+        stream: Box<dyn Stream>,
         terms: Terms,
         contexts: Vec<crate::core::context::Context>,
         export: Arc<E>,
@@ -169,7 +169,7 @@ impl<S: Stream, E: Export> Connection<S, E> {
         mut self,
         shutdown: &mut Stopped,
         pause: Option<watch::Receiver<bool>>,
-    ) -> Result<(S, Terms, Buffered), End> {
+    ) -> Result<(Box<dyn Stream>, Terms, Buffered), End> {
         let end = tokio::select! {
             biased;
             _ = shutdown.wait_for(Option::is_some) => Some(End::ShutDown),

@@ -12,7 +12,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{Semaphore, watch};
 use tracing::{Instrument, info, info_span, warn};
 
-use super::attend::{Kind, MODERATED, Opened, Parked, TCP, UNIX, attend};
+use super::attend::{Opened, Parked, attend};
 use super::client::Client;
 use super::listen::{Accepted, Stream};
 use super::moderated::Moderated;
@@ -153,7 +153,7 @@ impl<X: Exports, V: Exports> Door<X, V> {
             match stream {
                 Ok(Accepted::Unix(stream)) => door.serve_unix(stream, Some(opened), counted).await,
                 Ok(Accepted::Tcp(stream)) => {
-                    door.serve_plain((Socket::Tcp(stream), TCP), Some(opened), counted).await
+                    door.serve_plain(Box::new(Socket::Tcp(stream)), Some(opened), counted).await
                 }
                 Err(error) => {
                     warn!(%error, "cannot resume a connection");
@@ -208,13 +208,13 @@ impl<X: Exports, V: Exports> Door<X, V> {
             ))
         };
         match (admit(), resumed) {
-            (Some((socket, _seat, peer)), resumed) if self.exports.is_cached() => {
-                self.serve_plain((Moderated::new(socket), MODERATED), resumed, counted)
-                    .instrument(peer)
-                    .await;
-            }
             (Some((socket, _seat, peer)), resumed) => {
-                self.serve_plain((socket, UNIX), resumed, counted).instrument(peer).await
+                let stream: Box<dyn Stream> = if self.exports.is_cached() {
+                    Box::new(Moderated::new(socket))
+                } else {
+                    Box::new(socket)
+                };
+                self.serve_plain(stream, resumed, counted).instrument(peer).await;
             }
             (None, Some(opened)) => self.exports.release(opened.export).await,
             (None, None) => {}
@@ -222,27 +222,21 @@ impl<X: Exports, V: Exports> Door<X, V> {
     }
 
     /// A connection without TLS, from its greeting on unless it is `opened`.
-    async fn serve_plain<S: Stream>(
+    async fn serve_plain(
         self: &Arc<Self>,
-        (mut stream, kind): (S, Kind<S>),
+        mut stream: Box<dyn Stream>,
         opened: Option<Opened<X::Export>>,
         counted: Counted,
     ) {
         let opened = match opened {
-            None => greet(&mut stream, &*self.exports, &mut self.evict.subscribe()).await,
+            None => greet(&mut *stream, &*self.exports, &mut self.evict.subscribe()).await,
             opened => opened,
         };
         let Some(opened) = opened else { return };
         let _counted = self.expect_connections();
         drop(counted);
-        let paused = attend(
-            (stream, kind),
-            opened,
-            &*self.exports,
-            self.stop.subscribe(),
-            Some(self.pause.subscribe()),
-        )
-        .await;
+        let paused =
+            attend(stream, opened, &*self.exports, self.stop.subscribe(), Some(self.pause.subscribe())).await;
         let Some((parked, export)) = paused else { return };
         let mut all = self.parked.lock();
         // Checked under the lock: a pause that is given up clears the flag before it takes the list.
@@ -270,7 +264,7 @@ impl<X: Exports, V: Exports> Door<X, V> {
         let is_local = stranger.is_none() && refusal.is_none();
         let guard = match (&self.guard, refusal) {
             (Some(guard), _) => guard,
-            (None, None) => return self.serve_plain((Socket::Tcp(stream), TCP), None, counted).await,
+            (None, None) => return self.serve_plain(Box::new(Socket::Tcp(stream)), None, counted).await,
             (None, Some(why)) => {
                 if self.complaints.lock().next().1 {
                     warn!("connection refused: {why}");
@@ -290,7 +284,7 @@ impl<X: Exports, V: Exports> Door<X, V> {
             Err(why) if !is_local => return guard.complain(from, why),
             negotiated => {
                 let Some(opened) = Opened::after(negotiated, input) else { return };
-                return self.serve_plain((Socket::Tcp(stream), TCP), Some(opened), counted).await;
+                return self.serve_plain(Box::new(Socket::Tcp(stream)), Some(opened), counted).await;
             }
         };
         let admitted = tokio::select! {
@@ -310,7 +304,7 @@ impl<X: Exports, V: Exports> Door<X, V> {
         let begun = (machine.secured(), Vec::new());
         let negotiated = negotiate(&mut stream, &mut input, begun, &*exports, &mut stopped).await;
         if let Some(opened) = Opened::after(negotiated, input) {
-            attend((stream, TCP), opened, &*exports, stopped, None).await;
+            attend(Box::new(stream), opened, &*exports, stopped, None).await;
         }
     }
 }
@@ -324,7 +318,7 @@ fn client_of(stream: &Accepted) -> Client {
 
 /// Negotiates without TLS.
 pub(super) async fn greet<X: Exports>(
-    stream: &mut impl Stream,
+    stream: &mut dyn Stream,
     exports: &X,
     stopped: &mut Stopped,
 ) -> Option<Opened<X::Export>> {

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,7 +11,7 @@ use csnap_transport::{Address, unix};
 use listenfd::ListenFd;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
 /// Connections that may wait to be accepted.
@@ -37,9 +38,32 @@ pub enum Listener {
     Tcp(TcpListener),
 }
 
-/// What a connection runs on.
-pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
-impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
+/// A socket of any kind. Connections use it as a trait object, so that their code is compiled once. That costs one indirect call for each
+/// system call.
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {
+    /// Called on the export's runtime, if the socket was accepted on another one.
+    fn on_move(&mut self) {}
+
+    /// The socket's descriptor, if the kernel holds all the state of the stream. Only such a stream can pass to another process.
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        None
+    }
+}
+
+impl Stream for DuplexStream {}
+impl Stream for TcpStream {}
+impl Stream for UnixStream {}
+
+impl Stream for csnap_transport::Stream {
+    /// If the move fails, the socket works as before, and each request costs one more wake-up.
+    fn on_move(&mut self) {
+        drop(self.move_to_current_runtime());
+    }
+
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        if let Self::Tcp(plain) = self { Some(plain.as_fd()) } else { None }
+    }
+}
 
 /// An accepted socket.
 #[derive(Debug)]
@@ -150,7 +174,7 @@ fn unfit(what: &str) -> io::Error {
 }
 
 /// With `Accept=yes` systemd gives a connection in place of a listener.
-fn check_listens(socket: &impl std::os::fd::AsFd) -> io::Result<()> {
+fn check_listens(socket: &impl AsFd) -> io::Result<()> {
     if SockRef::from(socket).is_listener()? { Ok(()) } else { Err(unfit("a socket that does not listen")) }
 }
 

@@ -25,6 +25,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::task;
 
+use super::listen::Stream;
 use super::polling::{PollingWindow, processors_suffice};
 use super::unix::UnixSocket;
 
@@ -109,13 +110,6 @@ impl Moderated {
     pub(super) fn new(stream: UnixSocket) -> Self {
         let window = PollingWindow::new(Instant::now(), processors_suffice);
         Self { mode: Some(Mode::Watched(stream)), unread_max: 0, window }
-    }
-
-    pub(super) fn descriptor(&self) -> Option<BorrowedFd<'_>> {
-        match self.mode.as_ref()? {
-            Mode::Watched(stream) => stream.socket().ok().map(AsFd::as_fd),
-            Mode::Paused(paused) => Some(paused.socket.as_fd()),
-        }
     }
 
     /// The socket, back in the reactor.
@@ -209,6 +203,15 @@ impl Moderated {
             }
         }
         self.watched()?.poll_write_vectored(cx, data)
+    }
+}
+
+impl Stream for Moderated {
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        match self.mode.as_ref()? {
+            Mode::Watched(stream) => stream.descriptor(),
+            Mode::Paused(paused) => Some(paused.socket.as_fd()),
+        }
     }
 }
 

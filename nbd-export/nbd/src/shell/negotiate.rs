@@ -61,7 +61,7 @@ pub struct Attached<E> {
 /// Negotiates on `stream`, until `shutdown` says so. `greeting` is sent first. What arrives beyond the negotiation stays in
 /// `input`.
 pub async fn negotiate<X: Exports>(
-    stream: &mut impl Stream,
+    stream: &mut dyn Stream,
     input: &mut Window,
     (machine, greeting): (Handshake, Vec<u8>),
     exports: &X,
@@ -94,7 +94,7 @@ enum Over {
 }
 
 async fn converse<X: Exports>(
-    stream: &mut impl Stream,
+    stream: &mut dyn Stream,
     input: &mut Window,
     (mut machine, mut out): (Handshake, Vec<u8>),
     exports: &X,
@@ -147,7 +147,7 @@ async fn converse<X: Exports>(
     }
 }
 
-async fn send(stream: &mut impl Stream, bytes: &[u8]) -> io::Result<()> {
+async fn send(stream: &mut dyn Stream, bytes: &[u8]) -> io::Result<()> {
     stream.write_all(bytes).await?;
     stream.flush().await
 }
@@ -190,7 +190,7 @@ async fn answer<X: Exports>(
 }
 
 /// Waits until something arrives.
-async fn arrival(stream: &mut impl Stream, input: &mut Window) -> io::Result<()> {
+async fn arrival(stream: &mut dyn Stream, input: &mut Window) -> io::Result<()> {
     // What waits for more is one incomplete option, so there is always room.
     let count = stream.read(input.free(input.room())).await?;
     input.commit(count);
@@ -198,7 +198,7 @@ async fn arrival(stream: &mut impl Stream, input: &mut Window) -> io::Result<()>
 }
 
 /// Ends when the client is gone; what it sends meanwhile is kept. Cannot tell once the input is full.
-async fn hang_up(stream: &mut impl Stream, input: &mut Window) -> io::Error {
+async fn hang_up(stream: &mut dyn Stream, input: &mut Window) -> io::Error {
     while input.room() > 0 {
         match stream.read(input.free(1)).await {
             Ok(0) => return io::ErrorKind::UnexpectedEof.into(),

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::attend::{Kind, Parked, attend};
+use super::attend::{Parked, attend};
 use super::door::{Census, Door, greet};
 use super::listen::{Listener, Stream};
 use super::secure::Guard;
@@ -43,7 +43,7 @@ pub async fn serve<X: Exports, V: Exports>(
 /// One connection from greeting to end, without TLS.
 pub async fn serve_one<X: Exports>(mut stream: impl Stream, exports: &X, mut stopped: Stopped) {
     if let Some(opened) = greet(&mut stream, exports, &mut stopped).await {
-        attend((stream, Kind::OTHER), opened, exports, stopped, None).await;
+        attend(Box::new(stream), opened, exports, stopped, None).await;
     }
 }
 

@@ -5,13 +5,13 @@
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::time::Duration;
 
+use csnap_proto::requests::Stall;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::SockRef;
 use tokio::sync::Mutex;
 
 use super::client::NAME_PREFIX;
 use crate::export::{ErrorKind, Export, ExportError};
-use crate::stall::Stall;
 
 /// No storage announces free space. An attempt may cost a copy-up or a message to the server.
 const RETRY_EVERY: Duration = Duration::from_millis(100);

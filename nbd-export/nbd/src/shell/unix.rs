@@ -4,12 +4,15 @@
 //! the client pays for.
 
 use std::io::{self, IoSlice, Read, Write};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
+
+use super::listen::Stream;
 
 /// After this many writes in a row found room, it is no longer watched for.
 const WATCHED_WRITES: u32 = 64;
@@ -78,6 +81,17 @@ impl UnixSocket {
 #[expect(deprecated, reason = "unsound only for a type that misreports its descriptor")]
 fn register(stream: UnixStream, interest: Interest) -> io::Result<AsyncFd<UnixStream>> {
     AsyncFd::with_interest(stream, interest)
+}
+
+impl Stream for UnixSocket {
+    /// If the move fails, so does the connection's first read.
+    fn on_move(&mut self) {
+        drop(self.watch(0));
+    }
+
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        self.socket().ok().map(AsFd::as_fd)
+    }
 }
 
 impl AsyncRead for UnixSocket {

@@ -5,9 +5,9 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-use csnap_nbd_export::core::form::Form;
-use csnap_nbd_export::core::request::Header;
-use csnap_nbd_export::core::wire::{self, chunk, option, option_reply};
+use csnap_nbd::core::form::Form;
+use csnap_nbd::core::request::Header;
+use csnap_nbd::core::wire::{self, chunk, option, option_reply};
 
 /// A reply to a request, put together from its chunks.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use csnap_nbd_export::Exports;
-use csnap_nbd_export::shell::{Guard, Listener, Stop, serve};
+use csnap_nbd::Exports;
+use csnap_nbd::shell::{Guard, Listener, Stop, serve};
 use tokio::sync::oneshot;
 
 pub use self::memory::*;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use csnap_client::{Operator, OperatorError, RequestError, Volume};
-use csnap_nbd_export::export::{ErrorKind, ExportError};
+use csnap_nbd::export::{ErrorKind, ExportError};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::owner::OwnerReply;
 use tokio::runtime::Handle;

@@ -1,8 +1,8 @@
 //! Recognises a guest that connects again, or whose connection an earlier exporter has handed over.
 
-use csnap_nbd_export::export::{Export, OpenError};
-use csnap_nbd_export::shell::client::{Client, Ticket};
-use csnap_nbd_export::shell::dead_disk::DeadDisk;
+use csnap_nbd::export::{Export, OpenError};
+use csnap_nbd::shell::client::{Client, Ticket};
+use csnap_nbd::shell::dead_disk::DeadDisk;
 use csnap_proto::Name;
 use csnap_transport::os;
 

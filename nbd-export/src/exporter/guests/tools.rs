@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use csnap_nbd_export::export::{Export, ExportInfo, Exports, OpenError};
-use csnap_nbd_export::shell::client::{Client, Ticket};
+use csnap_nbd::export::{Export, ExportInfo, Exports, OpenError};
+use csnap_nbd::shell::client::{Client, Ticket};
 use csnap_proto::FORCE;
 use csnap_transport::os;
 

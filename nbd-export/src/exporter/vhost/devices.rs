@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use csnap_nbd_export::core::limits::{CONNECTIONS_MAX, SHUTDOWN_TIME_MAX};
-use csnap_nbd_export::export::{Export, Exports, OpenError};
-use csnap_nbd_export::peer::FrontEnd;
-use csnap_nbd_export::shell::client::Client;
-use csnap_nbd_export::shell::serve::StillBusy;
+use csnap_nbd::core::limits::{CONNECTIONS_MAX, SHUTDOWN_TIME_MAX};
+use csnap_nbd::export::{Export, Exports, OpenError};
+use csnap_nbd::peer::FrontEnd;
+use csnap_nbd::shell::client::Client;
+use csnap_nbd::shell::serve::StillBusy;
 use csnap_proto::Time;
 use csnap_proto::binding::Parting;
 use csnap_transport::os;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use csnap_nbd_export::export::{Attempt, ErrorKind, Export, ExportError, Zeroing};
-use csnap_nbd_export::meter::Operation as Kind;
-use csnap_nbd_export::shell::space::{SpaceWait, retry};
-use csnap_nbd_export::shell::work::{Change, change_in_parts};
-use csnap_nbd_export::stall::Stall;
+use csnap_nbd::export::{Attempt, ErrorKind, Export, ExportError, Zeroing};
+use csnap_nbd::meter::Operation as Kind;
+use csnap_nbd::shell::space::{SpaceWait, retry};
+use csnap_nbd::shell::work::{Change, change_in_parts};
 use csnap_proto::limits::MULTI_BLOCK_BYTES;
+use csnap_proto::requests::Stall;
 use csnap_storage::AlignedBuffer;
 use csnap_vhost::{Disk, Operation, Properties};
 use parking_lot::Mutex;

@@ -13,7 +13,6 @@ use tokio::time::{Instant, timeout};
 use super::{Connection, End};
 use crate::core::request::Verdict;
 use crate::export::Export;
-use crate::shell::listen::Stream;
 
 /// Without a server the client could not reconnect, but its connection can still serve most requests.
 const SERVER_WITHIN: Duration = Duration::from_millis(500);
@@ -41,7 +40,7 @@ impl End {
     }
 }
 
-impl<S: Stream, E: Export> Connection<S, E> {
+impl<E: Export> Connection<E> {
     pub(in crate::shell) fn close_on_growth(&mut self, name: String, size_bytes: u64) {
         self.growth = Some(Growth { name, size_bytes, is_due: false, kept_at: None });
     }

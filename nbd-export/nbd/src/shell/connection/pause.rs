@@ -11,7 +11,6 @@ use tokio::time::{Instant, timeout};
 use super::{Connection, End};
 use crate::core::limits::OUTPUT_HIGH_BYTES;
 use crate::export::Export;
-use crate::shell::listen::Stream;
 
 /// No further reply is prepared beyond so many unsent bytes.
 pub(super) const UNSENT_BYTES_MAX: usize = 40 << 20;
@@ -31,7 +30,7 @@ pub struct Buffered {
     pub output: Vec<u8>,
 }
 
-impl<S: Stream, E: Export> Connection<S, E> {
+impl<E: Export> Connection<E> {
     /// Goes on until the input stands between two requests, and all earlier requests have their replies.
     pub(super) async fn settle(&mut self) -> Result<(), End> {
         let (began, mut last_progress) = (Instant::now(), Instant::now());

@@ -8,10 +8,9 @@ use crate::core::form::Tag;
 use crate::core::limits::{PIECE_BYTES, WAITING_PART_BYTES, WHOLE_READ_BYTES};
 use crate::core::reply::{self, Part};
 use crate::export::{Attempt, Export};
-use crate::shell::listen::Stream;
 use crate::shell::work::Reading;
 
-impl<S: Stream, E: Export> Connection<S, E> {
+impl<E: Export> Connection<E> {
     /// Answers with all data at once.
     pub(super) fn read_whole(&mut self, reading: Reading) {
         let len = left_of(reading);

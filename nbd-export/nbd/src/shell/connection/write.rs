@@ -9,7 +9,6 @@ use crate::core::form::Tag;
 use crate::core::limits::{PIECE_ALIGN, PIECE_BYTES, WAITING_PART_BYTES};
 use crate::core::request::Request;
 use crate::export::{Attempt, Export, ExportError};
-use crate::shell::listen::Stream;
 use crate::shell::work::WriteId;
 
 /// A large write whose payload is arriving.
@@ -64,7 +63,7 @@ pub(super) struct Parts {
     failed: Option<ExportError>,
 }
 
-impl<S: Stream, E: Export> Connection<S, E> {
+impl<E: Export> Connection<E> {
     /// Takes a write: a small one once all of it is there, a large one in parts as they arrive.
     pub(super) fn take_write(&mut self, request: &Request) -> bool {
         let Request { tag, fua, .. } = *request;
