@@ -71,6 +71,9 @@ pub struct Sizes {
     pub segment_bytes: u64,
     /// So many are preallocated, and kept for a replica that is away.
     pub segments: u64,
+    /// The replica keeps about so many descriptors open, also while it recovers. A changed file stays open until it is synced, so with
+    /// too few, writes to many files need more syncs.
+    pub descriptors: usize,
 }
 
 /// What the core asks for. It never has two jobs in flight that change the same thing.
@@ -191,12 +194,6 @@ impl<S: VolumeStorage> Disk<S> {
     /// The space that the data files took when each was last synced.
     pub fn used_bytes(&self) -> u64 {
         self.main.used_bytes()
-    }
-
-    /// Lets the replica keep about so many descriptors open. A changed file stays open until it is synced, so with too few, writes to
-    /// many files need more syncs.
-    pub fn allow_descriptors(&self, count: usize) {
-        self.main.allow_open(count / 2);
     }
 
     /// Makes the next reads of a file reach the device. See [`Store::file_to_evict`](crate::core::Store::file_to_evict).

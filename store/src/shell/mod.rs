@@ -24,7 +24,6 @@ use csnap_transport::Tls;
 use futures_util::StreamExt;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::FuturesUnordered;
-use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{LocalSet, spawn_local};
@@ -153,9 +152,6 @@ async fn open(config: &StoreConfig, free_bytes_min: u64) -> anyhow::Result<Opene
             "the disk is full; the replica returns once {} MiB are free",
             free_bytes_min >> 20
         );
-        // The other half is left for connections.
-        let descriptors = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
-        disk.allow_descriptors(descriptors.unwrap_or(usize::MAX) / 2);
         // A disk that is too full for the tests has passed them before.
         if storage.probe().await.is_ok() {
             let file = storage

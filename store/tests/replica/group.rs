@@ -14,7 +14,7 @@ use csnap_store::core::{Input, Output, Settings, Store};
 use csnap_store::disk::{Disk, DiskError, Job, Sizes};
 use csnap_store::message::{Body, Replica, Response};
 
-pub(crate) const SIZES: Sizes = Sizes { segment_bytes: 64 << 10, segments: 8 };
+pub(crate) const SIZES: Sizes = Sizes { segment_bytes: 64 << 10, segments: 8, descriptors: 512 };
 
 pub(crate) fn address_of(seat: u16) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 1], seat))

@@ -91,6 +91,35 @@ fn canary_trust_a_late_answer() {
     assert_eq!(resync_with_a_late_answer(), Some(1));
 }
 
+/// The leader is lost while a replica copies its state. The next leader does not know that this state is agreed, and cannot find out
+/// without that replica.
+fn read_after_a_lost_source() -> Option<u8> {
+    let (mut group, file, behind) = with_one_down();
+    overflow_journal(&mut group, file);
+    write(&mut group, file, 100, 2);
+    let leader = group.leader().expect("there is a leader");
+    group.deaf = Some(behind);
+    group.misses = |body| matches!(body, Body::Fetched { .. });
+    missed_answer(&mut group);
+    restart(&mut group, leader);
+    restart(&mut group, 3 - leader - behind);
+    (group.down, group.deaf) = (Some(leader), None);
+    group.tick(600);
+    first_byte(&mut group, file)
+}
+
+#[test]
+fn a_resync_begins_again_when_its_source_is_lost() {
+    assert_eq!(read_after_a_lost_source(), Some(2));
+}
+
+#[test]
+#[cfg(feature = "canary")]
+fn canary_resync_waits_for_its_lost_source() {
+    csnap_store::canary::FLAW.set(Some(csnap_store::canary::Flaw::WaitForSource));
+    assert_eq!(read_after_a_lost_source(), None);
+}
+
 #[test]
 fn a_torn_block_of_a_new_leader_does_not_stop_the_resync_that_it_needs() {
     let (mut group, file, behind) = with_one_down();

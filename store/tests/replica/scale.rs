@@ -4,11 +4,11 @@ use csnap_storage::Storage;
 use csnap_storage::replicated::protocol::{Answer, Call, Change, FileId, Query};
 use csnap_storage::sim::{Fault, FaultError, OperationKind, SimDisk, SimNode, executor};
 use csnap_store::core::{Input, Output};
-use csnap_store::disk::{Done, Job};
+use csnap_store::disk::{Done, Job, Sizes};
 use csnap_store::message::{Body, Envelope, Order, Response, Upkeep};
 use csnap_store::state::Effect;
 
-use crate::group::{Group, QUORUM, open};
+use crate::group::{Group, JOURNAL, QUORUM, SIZES, open};
 
 const MIB: u64 = 1 << 20;
 const DAY: u64 = 86_400;
@@ -29,9 +29,9 @@ fn write_to_each(files: u64, len: usize) -> Job {
 
 #[test]
 fn writes_to_many_files_need_no_sync_before_the_checkpoint() {
+    JOURNAL.set(Sizes { descriptors: 8192, ..SIZES });
     let medium = SimDisk::new(1);
     let (disk, _) = open(&medium, 0, 1).unwrap();
-    disk.allow_descriptors(8192);
     medium.fail(Fault::once(OperationKind::Sync, 1, FaultError::Io));
     assert!(matches!(executor::run(disk.perform(write_to_each(1000, 4096))), Done::Applied(_)));
 }

@@ -113,7 +113,7 @@ impl Stores {
     pub(super) fn none() -> Self {
         Self {
             hosts: Vec::new(),
-            sizes: Sizes { segment_bytes: 0, segments: 0 },
+            sizes: Sizes { segment_bytes: 0, segments: 0, descriptors: 0 },
             quorum: 1,
             slow_apply: 0,
             clients: Vec::new(),
@@ -234,7 +234,11 @@ impl Plan {
         let seats = count + usize::from(faults.contains(&StoreFault::Members));
         self.stores = Stores {
             hosts: (first..first + seats).map(HostId).collect(),
-            sizes: Sizes { segment_bytes: (32 << 10) << rng.below(4), segments: 8 << rng.below(3) },
+            sizes: Sizes {
+                segment_bytes: (32 << 10) << rng.below(4),
+                segments: 8 << rng.below(3),
+                descriptors: 512,
+            },
             quorum: if rng.chance(0.2) { seats } else { 1 },
             slow_apply: [0, 0, 2_000, 20_000][rng.index(4)],
             clients: Vec::new(),

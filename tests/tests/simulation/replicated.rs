@@ -5,7 +5,7 @@ use std::ops::Range;
 use csnap_store::canary::{FLAW, Flaw};
 use csnap_tests::campaign::{self, Failure};
 use csnap_tests::plan::StoreFault::{
-    Isolate, Kill, LoseDisk, LoseHost, LoseKey, Members, Move, Pause, PowerLoss, Restore, Rot, Scrub,
+    Isolate, Kill, LoseDisk, LoseKey, Members, Move, PowerLoss, Restore, Rot, Scrub,
 };
 use csnap_tests::plan::{Plan, StoreFault};
 
@@ -109,12 +109,12 @@ fn flawed(flaw: Flaw) -> impl Fn(&mut Plan) + Sync {
 
 #[test]
 fn canary_answer_before_the_quorum() {
-    is_caught(4, &[Isolate], flawed(Flaw::AnswerBeforeQuorum));
+    is_caught(71, &[Isolate], flawed(Flaw::AnswerBeforeQuorum));
 }
 
 #[test]
 fn canary_read_from_a_deposed_leader() {
-    is_caught(4, &[Isolate], flawed(Flaw::ReadWhenDeposed));
+    is_caught(33, &[Isolate], flawed(Flaw::ReadWhenDeposed));
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn canary_direct_read_with_a_revoked_permit() {
 
 #[test]
 fn canary_direct_read_during_the_replay_of_a_later_run() {
-    is_caught_by_tenants(19, &[Kill], Flaw::IgnoreStamp);
+    is_caught_by_tenants(5, &[Kill], Flaw::IgnoreStamp);
 }
 
 #[test]
@@ -174,13 +174,13 @@ fn canary_read_without_the_overlay() {
 
 #[test]
 fn canary_free_journal_space_before_the_main_store_is_synced() {
-    is_caught(12, &[PowerLoss], flawed(Flaw::FreeBeforeSync));
+    is_caught(1, &[PowerLoss], flawed(Flaw::FreeBeforeSync));
 }
 
 #[test]
 fn canary_vote_of_an_incomplete_replica() {
     // The others would otherwise take it for a restored replica.
-    is_caught(70, &[Isolate, LoseDisk], |plan| {
+    is_caught(154, &[Isolate, LoseDisk], |plan| {
         plan.canaries.keep_replica_id = true;
         flawed(Flaw::TrustRestored)(plan);
     });
@@ -188,7 +188,7 @@ fn canary_vote_of_an_incomplete_replica() {
 
 #[test]
 fn canary_store_a_stale_commit_index() {
-    is_caught(1, &[Members, Isolate], flawed(Flaw::StaleCommit));
+    is_caught(6, &[Members, Isolate], flawed(Flaw::StaleCommit));
 }
 
 #[test]
@@ -198,22 +198,17 @@ fn canary_take_zeroed_checksums_for_holes() {
 
 #[test]
 fn canary_ask_only_the_file_system_for_holes() {
-    is_caught(5, &[Rot, Scrub], flawed(Flaw::TrustHoles));
+    is_caught(90, &[Rot, Scrub], flawed(Flaw::TrustHoles));
 }
 
 #[test]
 fn canary_trust_a_restored_replica() {
-    is_caught(17, &[Restore, Isolate], flawed(Flaw::TrustRestored));
-}
-
-#[test]
-fn canary_resync_waits_for_its_lost_source() {
-    is_caught(36, &[Isolate, Pause, LoseHost], flawed(Flaw::WaitForSource));
+    is_caught(20, &[Restore, Isolate], flawed(Flaw::TrustRestored));
 }
 
 #[test]
 fn canary_leave_a_pool_that_lacks_answered_writes() {
-    is_caught(11, &[Move], flawed(Flaw::ShowUndecided));
+    is_caught(304, &[Move], flawed(Flaw::ShowUndecided));
 }
 
 /// Data is lost only after further rare faults, so this looks for the first step. If the seed no longer shows it, searches for another.
@@ -226,7 +221,7 @@ fn canary_resync_a_block_that_could_be_repaired() {
         });
         report.tally.count("repairs of replicas that were not damaged") > 0
     };
-    let mut seeds = std::iter::once(59).chain(1..1000);
+    let mut seeds = std::iter::once(13).chain(1..1000);
     let seed = seeds.find(|seed| spreads(*seed, Some(Flaw::SpreadDamage))).expect("the canary is caught");
     println!("caught by seed {seed}");
     assert!(!spreads(seed, None), "damage spreads without the canary too");

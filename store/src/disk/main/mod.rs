@@ -40,9 +40,9 @@ use csnap_storage::replicated::sums::{self as checksums, LISTED_MAX, STAMP_BYTES
 pub(super) const FILES: &str = "files";
 pub(super) const SUMS: &str = "sums";
 
-/// The bounds of [`Inner::open_max`]. The lower fits the usual limit of 1,024 descriptors. With the upper, a sync is forced at most
-/// once in 8,192 writes, which is rarer than checkpoints are.
-const OPEN_MAX: [usize; 2] = [256, 16_384];
+/// The bounds of [`Inner::open_max`]. With the upper, a sync is forced at most once
+/// in 8,192 writes, which is rarer than checkpoints are.
+const OPEN_MAX: [usize; 2] = [16, 16_384];
 
 /// A delta of the checkpoint verifies the names of so many open files, in turn.
 const NAME_CHECKS_MAX: usize = 64;
@@ -147,7 +147,7 @@ impl<S: VolumeStorage> Main<S> {
         let inner = Inner {
             written,
             pairs: BTreeMap::new(),
-            open_max: OPEN_MAX[0],
+            open_max: (sizes.descriptors / 2).clamp(OPEN_MAX[0], OPEN_MAX[1]),
             name_checked: 0,
             dirty: BTreeMap::new(),
             clock,
@@ -161,10 +161,6 @@ impl<S: VolumeStorage> Main<S> {
         };
         let listed_max = len_of(0..sizes.segment_bytes / SEGMENT_BYTES_PER_LISTED).min(LISTED_MAX);
         Self { storage, id, listed_max, first_stamp: clock, inner: RefCell::new(inner) }
-    }
-
-    pub(super) fn allow_open(&self, files: usize) {
-        self.inner.borrow_mut().open_max = files.clamp(OPEN_MAX[0], OPEN_MAX[1]);
     }
 
     fn written(&self) -> Ref<'_, Written> {
