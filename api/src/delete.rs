@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 
 use anyhow::Context;
-use csnap_admin::agents;
 use csnap_proto::limits::{SNAPSHOTS_PER_CREATE_MAX, SNAPSHOTS_PER_DELETE_MAX};
 use csnap_proto::message::label::SECTOR;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, SnapshotInfo};
 use csnap_proto::message::policy::{PolicyReply, PolicyRequest, TrashInfo};
 use csnap_proto::message::volume::Head;
-use csnap_proto::{Feature, Name, Target};
+use csnap_proto::{Name, Target};
 
 use crate::cluster::Cluster;
 use crate::consent::{Consent, Loss};
@@ -103,7 +102,7 @@ impl Cluster {
     pub async fn delete_volume(&self, name: &Name, options: &DeleteOptions) -> Result<Deleted> {
         let mut session = self.session().await?;
         if options.consent == Consent::Given {
-            session.set_consent(Consent::Given).await?;
+            session.set_consent(Consent::Given);
         }
         // Only an in-place volume receives a stream in a clone, which would keep the volume's space.
         let is_in_place = session.volume(name).await.is_ok_and(|it| !matches!(it.head, Head::Thin { .. }));
@@ -183,7 +182,6 @@ async fn move_to_trash(
     let (volume, recursive) = (name.clone(), options.recursive);
     let request = |bypass| PolicyRequest::Trash { volume: volume.clone(), recursive, bypass };
     let first = if options.consent == Consent::DryRun && !options.now {
-        agents::require(&session.agent, Feature::GuestProtection).await?;
         PolicyRequest::TrashPreview { volume: volume.clone(), recursive }
     } else {
         request(options.now)

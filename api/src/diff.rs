@@ -6,11 +6,10 @@ use std::ops::Range;
 use anyhow::ensure;
 use csnap_admin::pool;
 use csnap_client::{Changed, Diff, Volume};
-use csnap_pool::term::Pool;
 use csnap_proto::message::operate::{OperatorReply, VolumeInfo};
 use csnap_proto::message::volume::Head;
 use csnap_proto::notes::whole_chunks;
-use csnap_proto::{ChunkRange, Epoch, Feature, Layer, Name, RequestToken, Target};
+use csnap_proto::{ChunkRange, Epoch, Layer, Name, RequestToken, Target};
 use csnap_storage::{Access, Storage, StorageError};
 
 use crate::cluster::Cluster;
@@ -102,10 +101,7 @@ async fn unrecorded(session: &mut Session, name: &Name) -> anyhow::Result<Option
     if csnap_storage::pool::is_directory(&path) {
         return Ok(None);
     }
-    let Pool { storage, toml, .. } = pool::open(&path).await?;
-    if !toml.features.has(Feature::Notes) {
-        return Ok(None);
-    }
+    let storage = pool::open(&path).await?.storage;
     let notes = match storage.open(&Layer { volume: id, epoch }.path(), Access::Read).await {
         Err(StorageError::NotFound { .. }) => Vec::new(),
         file => storage.notes(&file?).await?,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use csnap_admin::fail;
 use csnap_admin::text;
 use csnap_proto::message::policy::{Held, PolicyReply, PolicyRequest};
 use csnap_proto::{Name, Target};
@@ -11,7 +12,7 @@ use crate::error::Result;
 use crate::session::{Session, expect_snapshot};
 
 /// The owner of a hold for which none was named.
-pub const DEFAULT_OWNER: &str = "default";
+pub const DEFAULT_OWNER: &str = csnap_proto::message::policy::DEFAULT_OWNER;
 
 /// The owners that hold each volume and snapshot.
 pub type Holds = BTreeMap<Target, Vec<Name>>;
@@ -73,12 +74,19 @@ async fn set(session: &mut Session, targets: &[Target], owner: &Name, is_held: b
         }
     }
     for target in targets.iter().cloned() {
-        let request = match target.snapshot {
-            // The default owner's hold on a snapshot is stored as one of the snapshot's marks.
-            Some(_) if owner.as_str() == DEFAULT_OWNER => PolicyRequest::Hold { target, is_held },
-            _ => PolicyRequest::HoldAs { target, owner: owner.clone(), is_held },
-        };
-        session.policy(request).await?;
+        session.policy(PolicyRequest::HoldAs { target, owner: owner.clone(), is_held }).await?;
+    }
+    // A server of 0.5 answers this request without looking at the marks.
+    if !is_held
+        && owner.as_str() == DEFAULT_OWNER
+        && let Some(kept) =
+            session.marked().await?.iter().find(|it| it.marks.is_held && targets.contains(&it.target))
+    {
+        fail!(
+            Unavailable,
+            "{} is still held; if the cluster is being upgraded, finish that and try again",
+            kept.target
+        );
     }
     Ok(())
 }
@@ -91,7 +99,8 @@ pub(crate) async fn list(session: &mut Session) -> anyhow::Result<Holds> {
         |reply| if let PolicyReply::Holds(rows) = reply { Some(rows) } else { None },
     );
     for Held { target, owners, .. } in owned.await? {
-        holds.entry(target).or_default().extend(owners);
+        let all = holds.entry(target).or_default();
+        all.extend(Vec::from_iter(owners.into_iter().filter(|owner| !all.contains(owner))));
     }
     Ok(holds)
 }

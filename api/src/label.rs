@@ -66,11 +66,7 @@ pub(crate) fn request_with(
 ) -> anyhow::Result<OperatorRequest> {
     check(labels, creation.objects())?;
     let labels = Labels::from_iter(labels.clone().into_iter().chain(own));
-    Ok(if labels.is_empty() {
-        creation.into_plain()
-    } else {
-        OperatorRequest::Policy(PolicyRequest::CreateLabelled(creation, labels))
-    })
+    Ok(creation.labelled(labels))
 }
 
 pub(crate) async fn ask(session: &mut Session, request: PolicyRequest) -> anyhow::Result<Labels> {

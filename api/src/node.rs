@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use csnap_admin::stores::Stores;
 use csnap_admin::{agents, pool, text};
 use csnap_control::node::PRIORITY_MAX;
 use csnap_proto::message::local::{PRIORITY_AUTO, ToAgent};
 use csnap_proto::message::operate::{Fenced, OperatorRequest};
-use csnap_proto::{Feature, Features, GUEST, Name, RECONNECT, Target};
+use csnap_proto::{Features, GUEST, Name, RECONNECT, Target};
 
 use crate::cluster::Cluster;
 use crate::error::{Result, fail};
@@ -112,8 +111,6 @@ impl Cluster {
     /// there owns one. The server checks and fences in one step.
     #[doc(hidden)]
     pub async fn fence_node_without_volumes(&self, node: &Name) -> Result<()> {
-        let (agent, _) = agents::any(self.dir()).await?;
-        agents::require(&agent, Feature::GuestProtection).await?;
         self.done(OperatorRequest::Fence { whom: Fenced::NodeWithoutVolumes(node.clone()) }).await
     }
 
@@ -163,9 +160,6 @@ async fn upgrade_pool(session: &mut Session) -> anyhow::Result<PoolUpgrade> {
         } else if lacks(supports.exporter) {
             older.push(format!("the exporter of {node}"));
         }
-    }
-    if let Some(stores) = Stores::of_pool(&path).filter(|_| !before.has(Feature::Notes)) {
-        older.extend(stores.outdated().await?);
     }
     if lacks(before) && !older.is_empty() {
         bail!(

@@ -77,7 +77,7 @@ impl Cluster {
     pub async fn rollback_with(&self, snapshot: &Target, options: &RollbackOptions) -> Result<RolledBack> {
         let mut session = self.session().await?;
         let undo = async {
-            session.set_consent(options.consent).await?;
+            session.set_consent(options.consent);
             if options.consent != Consent::Given {
                 check_no_tool(&mut session, snapshot, options.consent).await?;
             }
@@ -132,8 +132,9 @@ async fn roll_back(
     };
     // An interrupted rollback may have been repeated in order to undo it.
     if let Some(undo) = undo.take_if(|undo| !keeps_undo && undo != target) {
-        let deleted =
-            session.request(OperatorRequest::SnapshotDelete { target: undo.clone(), force: false }).await;
+        let deleted = session
+            .request(OperatorRequest::SnapshotsDelete { targets: vec![undo.clone()], force: false })
+            .await;
         deleted.with_context(|| format!("{} is rolled back, but {undo} remains", target.volume))?;
     }
     if let Some(location) = guest {

@@ -291,22 +291,20 @@ pub(crate) async fn snapshots_of(session: &mut Session, volume: &Name) -> anyhow
     Ok(rows.await?.into_iter().map(|(_, target)| target).collect())
 }
 
-/// All schedules, also of volumes that are not primary in a mirror. Their settings apply again when they are promoted.
-pub(crate) async fn list(session: &mut Session) -> anyhow::Result<Vec<Schedule>> {
-    if !mirror::is_supported(session).await? {
-        return running(session).await;
-    }
-    list_by(session, |after| PolicyRequest::ScheduleListAll { after }).await
-}
-
 /// The schedules that run, with the volumes that they snapshot.
 pub(crate) async fn running(session: &mut Session) -> anyhow::Result<Vec<Schedule>> {
-    list_by(session, |after| PolicyRequest::ScheduleListWith { after }).await
+    let (mut schedules, skipped) = (list(session).await?, mirror::not_primary(session).await?);
+    schedules.retain_mut(|schedule| {
+        schedule.volumes.retain(|volume| !skipped.contains(volume));
+        !schedule.volumes.is_empty()
+    });
+    Ok(schedules)
 }
 
-async fn list_by(session: &mut Session, request: fn(u64) -> PolicyRequest) -> anyhow::Result<Vec<Schedule>> {
+/// All schedules, also of volumes that are not primary in a mirror. Their settings apply again when they are promoted.
+pub(crate) async fn list(session: &mut Session) -> anyhow::Result<Vec<Schedule>> {
     let rows = session.list::<(ScheduleInfo, ScheduleDetails)>(
-        move |last| request(last.map_or(0, |(last, _)| last.number)),
+        |last| PolicyRequest::ScheduleListAll { after: last.map_or(0, |(last, _)| last.number) },
         |reply| match reply {
             PolicyReply::SchedulesWith(rows) => Some(rows),
             _ => None,

@@ -15,7 +15,7 @@ use csnap_proto::message::operate::{
 };
 use csnap_proto::message::owner::{self, Obstacle, OwnerReply};
 use csnap_proto::message::policy::{Marked, PolicyReply, PolicyRequest, Usage};
-use csnap_proto::{Feature, InstanceId, Name, Target, Term, VolumeId};
+use csnap_proto::{InstanceId, Name, Target, Term, VolumeId};
 use nix::unistd::{Uid, User};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -51,8 +51,6 @@ pub(crate) struct Session {
     /// The newest term that serves.
     serves: watch::Receiver<Term>,
     consent: Consent,
-    /// Every agent is known to understand requests about mirrors.
-    pub(crate) knows_mirrors: bool,
     pub(crate) events: Events,
 }
 
@@ -82,7 +80,6 @@ impl Session {
             node,
             serves,
             consent: Consent::Withheld,
-            knows_mirrors: false,
             events,
         })
     }
@@ -135,20 +132,14 @@ impl Session {
     }
 
     /// States whether this session's snapshots and rollbacks may stop or override guests. The server works out which guests those are.
-    pub(crate) async fn set_consent(&mut self, consent: Consent) -> anyhow::Result<()> {
+    pub(crate) fn set_consent(&mut self, consent: Consent) {
         self.consent = consent;
         let stated = match consent {
             Consent::Withheld => owner::Consent::Withheld,
             Consent::Given => owner::Consent::Given,
             Consent::DryRun => owner::Consent::DryRun,
         };
-        match agents::require(&self.agent, Feature::GuestProtection).await {
-            Ok(()) => self.instance.operator().set_consent(stated),
-            Err(error) if consent == Consent::DryRun => return Err(error),
-            // Snapshots must go on during an upgrade. A server that is already upgraded takes the consent as withheld.
-            Err(_) => {}
-        }
-        Ok(())
+        self.instance.operator().set_consent(stated);
     }
 
     /// Also returns how long the request took, once there was a server to ask.

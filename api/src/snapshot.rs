@@ -214,7 +214,7 @@ async fn create(
     targets: &[Target],
     options: &SnapshotOptions,
 ) -> anyhow::Result<Created> {
-    session.set_consent(options.consent).await?;
+    session.set_consent(options.consent);
     let token = RequestToken(draw());
     let creation = Creation::Snapshots { targets: targets.to_vec(), token, freeze: options.freeze };
     let request = label::request_for(creation, &options.labels)?;

@@ -82,7 +82,7 @@ pub struct Volume {
     pub blocked: Option<String>,
     /// See [`Cluster::label`]. A deleted volume has none.
     pub labels: Labels,
-    /// The guests that the volume belongs to. A pool from an earlier release has none until it is upgraded.
+    /// The guests that the volume belongs to.
     pub owners: Vec<Owner>,
     /// Its owners look like one movable guest that was started twice.
     pub(crate) is_contested: bool,

@@ -11,21 +11,15 @@ use crate::sidefile::{self, Draft};
 use crate::term::{Pool, PoolError, names, open_pool};
 
 /// Runs after a takeover, before the new term records anything. A full pool must still start, so it keeps its old `pool.toml` until a
-/// later takeover. Release 0.4 reads everything that is written meanwhile.
-///
-/// Returns the pool's features. An upgrade may have added some since this server opened the pool.
-pub(crate) async fn at_takeover<S: Storage>(pool: &Pool<S>, term: Term) -> Result<Features, PoolError> {
-    if pool.toml.features.contains(Features::STANDARD) {
-        return Ok(pool.toml.features);
+/// later takeover.
+pub(crate) async fn at_takeover<S: Storage>(pool: &Pool<S>, term: Term) -> Result<(), StorageError> {
+    if pool.toml.features.contains(Features::BASELINE) {
+        return Ok(());
     }
-    let features = open_pool(&pool.storage).await?.toml.features;
-    if !features.contains(Features::BASELINE) {
-        match add_features(&pool.storage, term, Features::BASELINE).await {
-            Ok(()) | Err(StorageError::NoSpace { .. }) => {}
-            Err(error) => return Err(PoolError::Storage(error)),
-        }
+    match add_features(&pool.storage, term, Features::BASELINE).await {
+        Err(StorageError::NoSpace { .. }) => Ok(()),
+        added => added,
     }
-    Ok(features)
 }
 
 /// Adds features to `pool.toml`. The file is read again, because an earlier server or request may have added others.

@@ -361,10 +361,6 @@ impl Plan {
         if seed.is_multiple_of(2) {
             pool = pool.with(csnap_proto::Feature::LengthRecords.into());
         }
-        // The other pools have not been upgraded yet.
-        if !seed.is_multiple_of(5) {
-            pool = pool.with(csnap_proto::Feature::Notes.into());
-        }
         pool.segment_bytes = [64 << 10, 128 << 10, 256 << 10, 1 << 20][rng.index(4)];
         let mut faults = Self::draw_faults(rng);
         let chunks = [4096, 4096, 16384, 65536];

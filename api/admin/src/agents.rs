@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use csnap_proto::frame::FrameDecoder;
 use csnap_proto::message::local::{AgentDetails, AgentStatus, FromAgent, NodeFeatures, ServerState, ToAgent};
-use csnap_proto::{Feature, Frame, Name, RequestId, Term};
+use csnap_proto::{Frame, Name, RequestId, Term};
 use csnap_transport::frames;
 use tokio::net::UnixStream;
 use tokio::sync::watch;
@@ -183,23 +183,6 @@ pub async fn details(socket: &Path, within: Duration) -> anyhow::Result<AgentDet
     match ask(socket, ToAgent::Details, within).await? {
         FromAgent::Details(details) => Ok(details),
         _ => bail!("unexpected reply from the agent at {}", socket.display()),
-    }
-}
-
-/// A node whose agent does not know the feature.
-pub async fn lacking(socket: &Path, feature: Feature) -> anyhow::Result<Option<Name>> {
-    let nodes = details(socket, LAST_RESORT_WITHIN).await?.nodes;
-    Ok(nodes.into_iter().find(|(_, features, _)| !features.agent.has(feature)).map(|(node, ..)| node))
-}
-
-/// Fails while any agent, and so any server, does not know the feature.
-pub async fn require(socket: &Path, feature: Feature) -> anyhow::Result<()> {
-    match lacking(socket, feature).await? {
-        Some(node) => fail!(
-            Unavailable,
-            "the agent of {node} is of an older release; upgrade and restart it, then try again"
-        ),
-        None => Ok(()),
     }
 }
 

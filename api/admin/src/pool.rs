@@ -95,11 +95,6 @@ pub async fn create(
     {
         rados.prepare().await?;
     }
-    if let Some(stores) = Stores::of_pool(path)
-        && let Some(address) = stores.find_older().await
-    {
-        bail!("the store at {address} runs an older release; upgrade and restart it, then try again");
-    }
     let toml = PoolToml::for_storage(PoolId(draw()), shared, report.capabilities);
     Ok((create_pool(storage, &toml).await?, report))
 }

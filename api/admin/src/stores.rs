@@ -11,7 +11,6 @@ use csnap_control::store::{
 };
 use csnap_proto::Name;
 use csnap_storage::pool::Location;
-use csnap_storage::replicated::frame::VERSION_NEWEST;
 use csnap_storage::replicated::protocol::{OF_SEVERAL_POOLS, Party, REPLICAS_MAX, most_named};
 use csnap_storage::replicated::wire::{self, FRAME_BYTES_MAX, Reader, Writer};
 use csnap_storage::replicated::{self, Address};
@@ -110,25 +109,6 @@ impl Stores {
 
     pub async fn all_answer(&self) -> bool {
         join_all(self.0.iter().copied().map(show)).await.iter().all(Result::is_ok)
-    }
-
-    /// Each member that may lack the features of this release, with the reason.
-    pub async fn outdated(&self) -> anyhow::Result<Vec<String>> {
-        let view = self.survey().await.0.map_err(anyhow::Error::msg)?;
-        let why = async |MemberView { node, address, .. }: MemberView| match Line::to(address).await {
-            Ok(Line(_, writer)) => (writer.version < VERSION_NEWEST).then(|| format!("the store of {node}")),
-            Err(_) => Some(format!("perhaps the store of {node} (it does not answer; start or remove it)")),
-        };
-        Ok(join_all(view.members.into_iter().map(why)).await.into_iter().flatten().collect())
-    }
-
-    /// A store that answers, and is of an older release.
-    pub async fn find_older(&self) -> Option<SocketAddr> {
-        let older = async |address| {
-            let Line(_, writer) = Line::to(address).await.ok()?;
-            (writer.version < VERSION_NEWEST).then_some(address)
-        };
-        join_all(self.0.iter().copied().map(older)).await.into_iter().flatten().next()
     }
 
     pub async fn all_listen(&self) -> bool {
@@ -230,13 +210,12 @@ async fn count_data_in_resyncs(view: &mut View) {
     }
 }
 
-/// `None` for a store that does not answer. One of release 0.4 has no vitals.
-async fn upkeep_of(member: &MemberView) -> Option<(Name, (Upkeep, Option<Vitals>))> {
+/// `None` for a store that does not answer.
+async fn upkeep_of(member: &MemberView) -> Option<(Name, (Upkeep, Vitals))> {
     let ask = async {
         let mut line = Line::to(member.address).await.ok()?;
         let Ok(Response::Upkeep(upkeep)) = line.ask(&Order::Upkeep).await else { return None };
-        let vitals =
-            if let Ok(Response::Vitals(it)) = line.ask(&Order::Vitals).await { Some(it) } else { None };
+        let Ok(Response::Vitals(vitals)) = line.ask(&Order::Vitals).await else { return None };
         Some((member.node.clone(), (upkeep, vitals)))
     };
     timeout(SHOW_WITHIN, ask).await.ok()?
@@ -322,7 +301,7 @@ pub struct Survey(
     pub Result<View, String>,
     pub(super) BTreeMap<SocketAddr, Contact>,
     pub(super) Option<Name>,
-    BTreeMap<Name, (Upkeep, Option<Vitals>)>,
+    BTreeMap<Name, (Upkeep, Vitals)>,
 );
 
 impl Survey {
@@ -339,7 +318,7 @@ impl Survey {
     }
 
     pub fn vitals(&self, member: &MemberView) -> Option<Vitals> {
-        self.3.get(&member.node)?.1
+        Some(self.3.get(&member.node)?.1)
     }
 
     /// The recent mean time of a write to the replica's journal. `None` for an idle disk.

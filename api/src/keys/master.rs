@@ -324,7 +324,7 @@ impl Cluster {
         let set = async {
             let pool = open_pool(&session).await?;
             if is_on == Some(true) {
-                require_feature(&session, &pool).await?;
+                require_feature(&pool)?;
                 newest_root(&session, &pool).await?;
             }
             if let Some(is_on) = is_on {

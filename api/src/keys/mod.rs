@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
-use csnap_admin::{agents, pool};
+use csnap_admin::pool;
 use csnap_client::{ClientConfig, Volume};
 use csnap_keys::{Home, KeyError, Root, SECTOR_BYTES, VolumeKey};
 use csnap_pool::term::Pool;
 use csnap_proto::message::label::{KEY, Labels};
-use csnap_proto::{Feature, Target, VolumeId};
+use csnap_proto::{Target, VolumeId};
 use csnap_storage::pool::PoolStorage;
 
 pub use self::master::{MasterKey, MasterKeyState};
@@ -60,12 +60,9 @@ fn home(session: &Session) -> Home {
     Home::of(session.agent.parent().unwrap_or(Path::new("")))
 }
 
-async fn require_feature(session: &Session, pool: &Pool<PoolStorage>) -> anyhow::Result<()> {
-    if !pool.toml.features.has(Feature::Encryption) {
-        agents::require(&session.agent, Feature::Encryption).await?;
-        fail!(Invalid, "this pool cannot have encrypted volumes yet; run csnap pool upgrade");
-    }
-    Ok(())
+/// An exporter of 0.4 would write plaintext to an encrypted volume.
+fn require_feature(pool: &Pool<PoolStorage>) -> anyhow::Result<()> {
+    pool.toml.features.require_baseline().or_else(|why| fail!(Invalid, "{why}"))
 }
 
 impl Keying {
@@ -97,7 +94,7 @@ impl Keying {
             return Ok(Labels::new());
         }
         check_size(size_bytes)?;
-        require_feature(session, pool).await?;
+        require_feature(pool)?;
         let label = match self {
             Self::Same(key) => adopt(session, pool, &key.root).await.map(|()| key.label)?,
             _ => newest_root(session, pool).await?.new_volume().label,

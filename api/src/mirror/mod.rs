@@ -13,6 +13,6 @@ mod status;
 mod transfer;
 
 pub use self::pairing::{MirrorOptions, TokenOptions};
-pub(crate) use self::site::is_supported;
+pub(crate) use self::site::not_primary;
 pub(crate) use self::status::list;
 pub use self::status::{Mirror, MirrorRole, MirrorState, MirroredVolume};

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use csnap_admin::{agents, text};
+use csnap_admin::text;
 use csnap_mirror::shell::wire::Hello;
 use csnap_mirror::shell::{Broken, Link, Token, new_key, public_hash};
 use csnap_proto::message::mirror::{
     Change, End, Invitation, LIST_MAX, Mirror, MirrorRequest, NAME_BYTES_MAX, Settings,
 };
 use csnap_proto::message::policy::is_pattern;
-use csnap_proto::{Feature, Name, WallMillis};
+use csnap_proto::{Name, WallMillis};
 use csnap_transport::os::draw;
 use tokio::time::{Instant, sleep};
 
@@ -193,14 +193,10 @@ fn new(end: End) -> anyhow::Result<Mirror> {
     })
 }
 
-/// The mirror of this name, if the pool can have one.
+/// The mirror of this name, unless it is being removed.
 async fn existing(session: &mut Session, name: &Name) -> anyhow::Result<Option<Mirror>> {
     if name.as_str().len() > NAME_BYTES_MAX {
         fail!(Invalid, "the name of a mirror has at most {NAME_BYTES_MAX} characters");
-    }
-    agents::require(&session.agent, Feature::Mirrors).await?;
-    if !session.pool_toml().await?.features.has(Feature::Mirrors) {
-        fail!(Invalid, "this pool cannot have mirrors yet; run csnap pool upgrade");
     }
     match site::find(session, name).await? {
         Some(mirror) if mirror.is_ending => {

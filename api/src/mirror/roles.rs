@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use csnap_admin::text;
 use csnap_mirror::core::{Volume, source};
+use csnap_proto::message::label::{Creation, Labels};
 use csnap_proto::message::mirror::{Change, End, Kind, Mirror, MirrorRequest, Role};
-use csnap_proto::message::operate::OperatorRequest;
 use csnap_proto::{Name, RequestToken, Target, WallMillis};
 use csnap_transport::os::draw;
 use tokio::time::Instant;
@@ -179,7 +179,7 @@ impl Command<'_> {
         }
         let shown = Vec::from_iter(volumes.iter().filter_map(|it| describe_promoted(&mirror, it)));
         consent.check(self.losses(&mirror, &volumes).await?)?;
-        self.session.set_consent(consent).await?;
+        self.session.set_consent(consent);
         self.change(&volumes, Change::Promote { is_forced: consent == Consent::Given }).await?;
         self.set_picking_up(true).await?;
         if !unfinished.is_empty() {
@@ -256,7 +256,10 @@ impl Command<'_> {
         let targets = Vec::from_iter(last.iter().cloned().filter_map(std::result::Result::err));
         if !targets.is_empty() {
             session
-                .request(OperatorRequest::SnapshotsCreate { targets, token: RequestToken(draw()) })
+                .request(
+                    Creation::Snapshots { targets, token: RequestToken(draw()), freeze: false }
+                        .labelled(Labels::new()),
+                )
                 .await?;
         }
         let mut changes = Vec::new();

@@ -1,5 +1,7 @@
 //! Asks this site's server about its mirrors.
 
+use std::collections::BTreeSet;
+
 use std::path::Path;
 
 use csnap_admin::installed::Installed;
@@ -9,10 +11,10 @@ use csnap_backup::shell::System;
 use csnap_mirror::core::Site;
 use csnap_mirror::shell::Broken;
 use csnap_proto::message::mirror::{
-    Change, End, Mirror, MirrorReply, MirrorRequest, RUN_VOLUMES_MAX, TEXT_BYTES_MAX,
+    Change, End, Mirror, MirrorReply, MirrorRequest, RUN_VOLUMES_MAX, Role, TEXT_BYTES_MAX,
 };
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest};
-use csnap_proto::{Epoch, Feature, Name, VolumeId, WallMillis};
+use csnap_proto::{Epoch, Name, VolumeId, WallMillis};
 use serde_json::Value;
 
 use crate::error::{Code, code_of, fail};
@@ -38,18 +40,19 @@ pub(super) async fn order(session: &mut Session, request: MirrorRequest) -> anyh
     session.done(OperatorRequest::Mirror(request)).await
 }
 
-/// A server of release 0.4 would not understand a question about mirrors, and its pool has none.
-pub(crate) async fn is_supported(session: &mut Session) -> anyhow::Result<bool> {
-    if !session.knows_mirrors {
-        session.knows_mirrors = agents::lacking(&session.agent, Feature::Mirrors).await?.is_none();
+/// The copies and the demoted volumes of all mirrors.
+pub(crate) async fn not_primary(session: &mut Session) -> anyhow::Result<BTreeSet<Name>> {
+    let mut names = BTreeSet::new();
+    for (mirror, _) in mirrors(session).await? {
+        let Site(all) = volumes(session, &mirror, false).await?;
+        let others =
+            all.into_iter().filter(|it| matches!(it.role(), Role::Demoted { .. } | Role::Copy { .. }));
+        names.extend(others.map(|it| it.row.name));
     }
-    Ok(session.knows_mirrors)
+    Ok(names)
 }
 
 pub(super) async fn mirrors(session: &mut Session) -> anyhow::Result<Vec<(Name, Mirror)>> {
-    if !is_supported(session).await? {
-        return Ok(Vec::new());
-    }
     let MirrorReply::Mirrors(all) = ask(session, MirrorRequest::List).await? else {
         return Err(unexpected());
     };

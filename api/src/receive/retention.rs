@@ -39,7 +39,9 @@ pub(super) async fn apply(
     let mut expired: Vec<_> = all.into_iter().map(|it| it.target).collect();
     expired.retain(|target| target != received && !holds.contains_key(target) && !is_cloned(target));
     for target in &expired {
-        session.request(OperatorRequest::SnapshotDelete { target: target.clone(), force: false }).await?;
+        session
+            .request(OperatorRequest::SnapshotsDelete { targets: vec![target.clone()], force: false })
+            .await?;
     }
     Ok(expired)
 }

@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use csnap_admin::agents;
 use csnap_client::Volume as Attached;
 use csnap_proto::message::operate::VolumeInfo;
-use csnap_proto::{Epoch, Feature, RequestToken};
+use csnap_proto::{Epoch, RequestToken};
 
 use super::{Known, MARKER, Move, encrypted, if_present};
 use crate::copy::{attach, release};
@@ -35,7 +34,6 @@ impl Move<'_> {
     /// Copies the snapshots that the draft lacks, and a new marker. Returns `None` if a snapshot was deleted at the wrong moment.
     pub(super) async fn transfer(&self, target: &mut Session) -> anyhow::Result<Option<Draft>> {
         let Self { from, name, arrival, .. } = self;
-        agents::require(&target.agent, Feature::Staging).await?;
         let room = Room::measure(target).await?;
         self.check_fits(&room).await?;
         if self.is_within_pool() {

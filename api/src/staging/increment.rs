@@ -7,11 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use csnap_admin::agents;
 use csnap_proto::limits::VOLUME_BYTES_MAX;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest};
 use csnap_proto::message::staging::{PARKED, StagingRequest};
-use csnap_proto::{Epoch, Feature, Name, RequestToken, Target, VolumeId};
+use csnap_proto::{Epoch, Name, RequestToken, Target, VolumeId};
 
 use super::writer::commit;
 use super::{Draft, Incoming, Room, Shape, Writer};
@@ -47,7 +46,6 @@ pub(crate) async fn receive(
     header: &Header,
     stream: &mut Incoming,
 ) -> anyhow::Result<()> {
-    agents::require(&session.agent, Feature::Staging).await?;
     let base = Target { volume: name.clone(), snapshot: Some(since.name.clone()) };
     let found = diff::between(session, &base, &base).await?.of;
     if found.from_token != since.token {

@@ -7,6 +7,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use csnap_admin::{pool, text};
+use csnap_backup::Host;
+use csnap_backup::shell::System;
 use csnap_client::Volume;
 use csnap_proto::blob::is_zero;
 use csnap_proto::message::operate::OperatorRequest;
@@ -186,9 +188,6 @@ pub(super) async fn commit(
     token: RequestToken,
     created: Option<WallMillis>,
 ) -> anyhow::Result<()> {
-    let request = match created {
-        Some(created) => OperatorRequest::VolumeReceivedAt { target, token, created },
-        None => OperatorRequest::VolumeReceived { target, token, forget: true },
-    };
-    session.request(request).await.map(drop)
+    let created = created.unwrap_or_else(|| WallMillis(System.now_ms()));
+    session.request(OperatorRequest::VolumeReceivedAt { target, token, created }).await.map(drop)
 }

@@ -7,9 +7,9 @@
 use serde::{Deserialize, Serialize};
 use strum::VariantArray;
 
-/// What to tell the operator of a peer or a running pool that lacks the [baseline](Features::BASELINE).
+/// What to tell the operator of a peer that lacks the [baseline](Features::BASELINE).
 pub const UPGRADE_STEP: &str =
-    "upgrade every host to csnap 0.4 and run csnap pool upgrade, before you upgrade further";
+    "upgrade every host to csnap 0.5 and run csnap pool upgrade, before you upgrade further";
 
 /// One feature. The number is its bit in messages, and is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr, VariantArray)]
@@ -78,8 +78,8 @@ impl Features {
     /// Those that every new pool has, and that an upgrade enables.
     pub const STANDARD: Self = Self(Self::KNOWN.0 & !Self::CHOSEN_AT_CREATION.0);
 
-    /// The standard features of 0.4, which is the oldest release that a running cluster can upgrade from.
-    pub const BASELINE: Self = Self(Self::STANDARD.0 & ((2 << Feature::MergedLayers as u8) - 1));
+    /// The standard features of 0.5, which is the oldest release that a running cluster can upgrade from.
+    pub const BASELINE: Self = Self(Self::STANDARD.0 & ((2 << Feature::Encryption as u8) - 1));
 
     const CHOSEN_AT_CREATION: Self = Self(
         1 << Feature::WrittenRegionMaps as u8
@@ -97,6 +97,16 @@ impl Features {
     #[must_use]
     pub fn contains(self, other: Self) -> bool {
         other.without(self).is_empty()
+    }
+
+    /// Checks the features of a pool that has a server. Without the baseline, an older release may still serve the pool.
+    ///
+    /// # Errors
+    /// What to tell the operator.
+    pub fn require_baseline(self) -> Result<(), &'static str> {
+        self.contains(Self::BASELINE).then_some(()).ok_or(
+            "the pool lacks features of csnap 0.5; run csnap pool upgrade while every host runs 0.5 or later",
+        )
     }
 
     /// Whether the set is empty.

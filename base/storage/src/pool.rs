@@ -296,10 +296,6 @@ impl<D: VolumeStorage> VolumeStorage for PoolStorage<D> {
         with!(self, file, |driver| driver.allow_local_reads(file));
     }
 
-    fn use_batches(&self) {
-        with!(self, |driver| driver.use_batches());
-    }
-
     fn expect_changes_of_others(&self) {
         if let Self::Replicated(driver) = self {
             driver.expect_changes_of_others();

@@ -71,12 +71,9 @@ pub trait VolumeStorage: Storage {
         Ok(false)
     }
 
-    /// Tells the storage that the pool has [`Feature::Notes`](csnap_proto::Feature::Notes), so that all its daemons know batches of writes.
-    fn use_batches(&self) {}
-
     /// As [`Storage::write`], and keeps a durable *note* of the range. A note never exists without its data, though a long write may
     /// leave notes of only some parts. `false` means that the data is written without a note. Only with
-    /// [`Capabilities::keeps_notes`], and after [`Self::use_batches`].
+    /// [`Capabilities::keeps_notes`].
     ///
     /// After `true`, the note lasts until it is [dropped](Storage::drop_notes), except for the parts of its range that are zeroed.
     fn write_noted(&self, file: &Self::File, offset: u64, data: Bytes) -> impl Future<Output = Result<bool>> {

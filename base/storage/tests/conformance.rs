@@ -1,5 +1,5 @@
 //! What every storage promises, asked of every storage: both POSIX backends, buffered and direct, the simulated
-//! disk, three stores, and RADOS. The tests of RADOS are ignored unless `./test --systems rados` runs them, with a Ceph pool in `CSNAP_RADOS`.
+//! disk, three stores, and RADOS. The tests of RADOS are ignored unless `./test rados` runs them, with a Ceph pool in `CSNAP_RADOS`.
 
 #![allow(missing_docs, reason = "test functions are named for what they show")]
 #![allow(clippy::unwrap_used, reason = "a test")]
@@ -297,7 +297,6 @@ async fn zeroing_and_discarding_stay_within_their_range(storage: impl VolumeStor
 
 async fn a_note_comes_with_its_data(storage: impl VolumeStorage) -> Result<()> {
     let file = storage.create_data("f").await?;
-    storage.use_batches();
     storage.write(&file, 0, blocks(1, 1)).await?;
     if storage.capabilities().keeps_notes() {
         let places = [2 * BLOCK, 9 << 20];

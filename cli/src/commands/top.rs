@@ -126,8 +126,7 @@ fn sample(mut before: Activities, now: Instant, counted: ByNode) -> Activities {
             let (key, is_attached) = ((counts.export.clone(), node.clone()), counts.is_attached);
             let mut activity = before.remove(&key).unwrap_or_default();
             activity.add(now, counts);
-            // A host of release 0.4 does not name its exports.
-            if !key.0.is_empty() && (is_attached || activity.history.iter().any(|requests| *requests > 0)) {
+            if is_attached || activity.history.iter().any(|requests| *requests > 0) {
                 after.insert(key, activity);
             }
         }

@@ -431,8 +431,6 @@ pub enum Output {
         /// Which.
         layer: Layer,
     },
-    /// The pool has [`Feature::Notes`](csnap_proto::Feature::Notes): pass that to [`Files::use_batches`](crate::files::Files::use_batches).
-    UseBatches,
     /// Another one waits for the volume, which this one has in turn.
     Wanted,
     /// The volume's limit from now on. Enforcing it is up to the caller.

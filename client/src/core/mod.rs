@@ -81,6 +81,8 @@ const PUT_OFF: Duration = Duration::from_millis(100);
 /// One attachment.
 #[derive(Debug)]
 pub struct ClientCore {
+    /// The server might not adopt notes, so each copy-up is committed before it is answered.
+    forgoes_notes: bool,
     config: CoreConfig,
     link: Link,
     renewal: Renewal,
@@ -95,8 +97,6 @@ pub struct ClientCore {
     ios: BTreeMap<IoId, IoFor>,
     unique: UniqueCache,
     all_unique: bool,
-    /// A server has said that it records the notes of a fenced writer. All later servers do so too.
-    are_notes_adopted: bool,
     /// This connection has brought a limit.
     has_limit: bool,
     fast: Fast,
@@ -187,6 +187,7 @@ impl ClientCore {
         let locks = matches!(config.attach, Attach::LockingSnapshot(_));
         let reads = Reads::new(locks, config.unique_cache_bytes);
         Self {
+            forgoes_notes: false,
             config,
             link: Link::New,
             renewal: Renewal::default(),
@@ -199,7 +200,6 @@ impl ClientCore {
             ios: BTreeMap::new(),
             unique,
             all_unique: false,
-            are_notes_adopted: false,
             has_limit: false,
             fast: Fast::Closed,
             writes: Writes::default(),
@@ -587,11 +587,7 @@ impl ClientCore {
                     self.on_map(now, id, &extents, out);
                 }
             }
-            FromServer::AnswersUnmapped => self.surveys.are_answered = true,
-            FromServer::AdoptsNotes => {
-                self.are_notes_adopted = true;
-                out.push(Output::UseBatches);
-            }
+            FromServer::AnswersUnmapped | FromServer::AdoptsNotes => {}
             FromServer::Committed => self.on_committed(id, out),
             FromServer::SnapshotGone => self.fail(session::snapshot_gone(), out),
             FromServer::Wanted => out.push(Output::Wanted),

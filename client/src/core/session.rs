@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use csnap_proto::limits::VOLUME_BYTES_MAX;
 use csnap_proto::message::operate::{Refusal, RefusalKind};
-use csnap_proto::message::volume::{Forget, FromServer, Head, Identify, IdentifyOk, LEAVES_NOTES, ToServer};
+use csnap_proto::message::volume::{
+    CLIENT_RELEASE, Forget, FromServer, Head, Identify, IdentifyOk, ToServer,
+};
 use csnap_proto::{Epoch, Frame, RequestId, Term, Time};
 
 use super::ahead::Logs;
@@ -184,7 +186,7 @@ impl ClientCore {
             attach: self.config.attach.clone(),
             cached_epoch: self.epoch(),
         };
-        let frame = Frame { term: LEAVES_NOTES, ..self.frame(ToServer::Identify(identify)) };
+        let frame = Frame { term: CLIENT_RELEASE, ..self.frame(ToServer::Identify(identify)) };
         let deadline = now.after(self.lease() / 2);
         self.link = Link::Identifying { conn, term, id: frame.id, deadline };
         out.push(Output::Send { conn, frame });

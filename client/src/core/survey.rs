@@ -13,8 +13,6 @@ use super::{Canary, ClientCore, IoFailure, IoFor, IoOp, Output, Pending, Request
 
 #[derive(Debug, Default)]
 pub(super) struct Surveys {
-    /// The server of this connection has said that it answers [`ToServer::QueryUnmapped`].
-    pub(super) are_answered: bool,
     asked: BTreeMap<RequestId, RequestKey>,
 }
 
@@ -41,7 +39,7 @@ impl ClientCore {
     }
 
     fn ask_unmapped(&mut self, key: RequestKey, range: ChunkRange, out: &mut Vec<Output>) {
-        let may_ask = self.surveys.are_answered && range.count > 0 && !self.is_multi() && self.end.is_none();
+        let may_ask = range.count > 0 && !self.is_multi() && self.end.is_none();
         match may_ask.then(|| self.send(ToServer::QueryUnmapped { range }, out)).flatten() {
             Some(id) => drop(self.surveys.asked.insert(id, key)),
             None => self.fail_survey(key, out),

@@ -129,11 +129,6 @@ impl<S: VolumeStorage> Files<S> {
         self.storage.expect_changes_of_others();
     }
 
-    /// See [`VolumeStorage::use_batches`].
-    pub fn use_batches(&self) {
-        self.storage.use_batches();
-    }
-
     fn read_locally_if_sole_writer(&self, file: &DataFile<S>) {
         if self.state().is_sole_writer {
             file.allow_local_reads();

@@ -4,10 +4,12 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use csnap_pool::term::open_pool;
 use csnap_proto::limits::CONNECTIONS_MAX;
 use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::message::volume::{Attach, Geometry, Head};
-use csnap_proto::{Descriptors, InstanceId, Secret, SessionId, Target, VolumeId, redo};
+use csnap_proto::{Descriptors, Features, InstanceId, Secret, SessionId, Target, VolumeId, redo};
+use csnap_storage::pool::PoolStorage;
 use csnap_storage::posix::boot_id;
 use csnap_storage::{Storage, Writer};
 use csnap_transport::os::draw;
@@ -77,7 +79,7 @@ async fn attach_once(
     let pool = config.open_pool(reactor).await?;
     pool.register(config.instance.0).await.map_err(IoFailure::from)?;
     let keeps_notes = pool.capabilities().keeps_notes();
-    let files = Files::new(pool, CACHES.clone());
+    let files = Files::new(pool.clone(), CACHES.clone());
     let shared = Arc::new(Shared::new(
         ClientCore::new(core_config(&config, attach, keeps_notes)?),
         target,
@@ -91,6 +93,9 @@ async fn attach_once(
         .wait_for(|state| state.ended.clone().map(Err).or_else(|| state.attached.clone().map(Ok)))
         .await?;
     config.check_size(&geometry)?;
+    if writes && keeps_notes && !Box::pin(has_baseline(&pool)).await {
+        shared.lock().core.forgo_notes();
+    }
     if let Some(dir) = config.redo.as_ref().filter(|_| writes && matches!(geometry.head, Head::Thin { .. })) {
         open_redo(&shared, dir, config.instance, geometry.volume, keeps_notes)?;
     }
@@ -104,6 +109,11 @@ async fn attach_once(
     shared.files.open(&geometry, writes.then_some(&writer), pause).await?;
     unreleased.0 = None;
     Ok((shared, geometry))
+}
+
+/// A server of 0.5 adopts notes only in a pool with these features. A pool whose settings cannot be read counts as lacking them.
+async fn has_baseline(storage: &PoolStorage) -> bool {
+    open_pool(storage).await.is_ok_and(|pool| pool.toml.features.contains(Features::BASELINE))
 }
 
 fn core_config(config: &ClientConfig, attach: Attach, keeps_notes: bool) -> Result<CoreConfig, RequestError> {

@@ -124,8 +124,7 @@ impl Operator {
         self.user = Some(user);
     }
 
-    /// States the consent for later snapshots and rollbacks. Every server of the cluster must know
-    /// [`Feature::GuestProtection`](csnap_proto::Feature::GuestProtection).
+    /// States the consent for later snapshots and rollbacks.
     pub fn set_consent(&mut self, consent: Consent) {
         self.consent = Some(consent);
     }

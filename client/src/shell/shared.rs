@@ -215,7 +215,6 @@ impl Shared {
                 // The caller may have given up; what was done stays done.
                 let _ = waiter.done.send(result.map(|()| waiter.answer));
             }
-            Output::UseBatches => self.files.use_batches(),
             Output::NewLayer { layer } => self.files.set_layer(layer),
             Output::NeedServer { suspect } => {
                 state.wanted = Some(suspect);

@@ -384,7 +384,7 @@ pub(crate) fn number(variable: &str, default: u64) -> u64 {
 #[test]
 fn no_random_history_tells_the_table_from_the_model() {
     let operations = number("CSNAP_LOCK_OPERATIONS", 60_000);
-    let tally = run(operations, number("CSNAP_LOCK_SEED", 1), Table::default);
+    let tally = run(operations, number("CSNAP_SEED_FIRST", 1), Table::default);
     println!("{operations} random operations, no difference:");
     for (what, count) in &tally {
         println!("  {count:>9} {what}");

@@ -1,6 +1,6 @@
 //! Replicas in a simulated network, on simulated disks: what is committed stays, in one order, whatever dies.
 //!
-//! `CSNAP_REPLICA_SEEDS` worlds from `CSNAP_REPLICA_SEED_FIRST` on; a world that fails prints its seed.
+//! `CSNAP_SEEDS` worlds from `CSNAP_SEED_FIRST` on; a world that fails prints its seed.
 
 mod alone;
 mod canaries;
@@ -29,7 +29,7 @@ fn number(name: &str, default: u64) -> u64 {
 
 #[test]
 fn what_is_committed_stays_in_one_order_and_the_healed_group_goes_on() {
-    let (count, first) = (number("CSNAP_REPLICA_SEEDS", SEEDS), number("CSNAP_REPLICA_SEED_FIRST", 1));
+    let (count, first) = (number("CSNAP_SEEDS", SEEDS), number("CSNAP_SEED_FIRST", 1));
     let mut total = judge::Tally::default();
     for seed in first..first + count {
         match World::run(&Plan::draw(seed, Broken::NONE)) {

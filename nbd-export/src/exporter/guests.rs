@@ -39,7 +39,6 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct Guests {
     volumes: Arc<Volumes>,
-    /// As first read. The table of guests learns of later features.
     pool: OnceLock<Pool>,
     /// Only csnap's own exporter process has an agent that replaces it.
     exits_when_fenced: bool,
@@ -97,17 +96,12 @@ impl Guests {
     }
 
     async fn pool(&self) -> Result<Pool, OpenError> {
-        match self.pool.get() {
-            Some(pool) => Ok(pool.clone()),
-            None => self.read_pool().await,
+        if let Some(pool) = self.pool.get() {
+            return Ok(pool.clone());
         }
-    }
-
-    async fn read_pool(&self) -> Result<Pool, OpenError> {
         let pool = Box::pin(Pool::read(&self.volumes.client)).await;
         let pool =
             pool.map_err(|error| OpenError::Refused(format!("cannot read the pool's settings: {error}")))?;
-        self.bindings().step(|table| table.add_features(pool.features()));
         if pool.are_writes_durable {
             self.bindings().step(GuestTable::expect_durable_writes);
         }

@@ -47,7 +47,6 @@ use csnap_control::node::{NodeConfig, SnapshotReads};
 use csnap_nbd::shell::serve::Server;
 use csnap_nbd::shell::{Guard, Listener, Stop};
 use csnap_proto::InstanceId;
-use csnap_proto::features::{Features, UPGRADE_STEP};
 use csnap_storage::posix::Backend;
 use csnap_transport::Tls;
 use csnap_transport::os::draw;
@@ -171,11 +170,7 @@ async fn take_over(
         .await
         .ok()
         .context("no server is available; see csnap status")??;
-    let features = guests::Pool::read(&volumes.client).await?.features();
-    anyhow::ensure!(
-        features.contains(Features::BASELINE),
-        "the pool is of a release before 0.4; {UPGRADE_STEP}"
-    );
+    guests::Pool::read(&volumes.client).await?.features().require_baseline().map_err(anyhow::Error::msg)?;
     let (offer, sockets) = Offer::receive(&config.agent_sock).await?;
     let mut running = Running::new(&config, local, tls, volumes, sockets)?;
     offer.accept(&mut running).await?;

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use csnap_client::{ClientConfig, Operator, OperatorError, SessionTicket};
+use csnap_proto::message::label::{Creation, Labels};
 use csnap_proto::message::operate::{OperatorRequest, Source};
 use csnap_proto::{ChunkSize, Name, Target};
 use parking_lot::Mutex;
@@ -101,7 +102,9 @@ async fn make(of: Target, client: &ClientConfig) -> Result<Scratch, OperatorErro
     // By itself: whoever asked may give up at any time, and then nothing is to stay.
     tokio::spawn(async move {
         let created = operator
-            .request(OperatorRequest::VolumeCreate { name: name.clone(), size_bytes, chunk, source })
+            .request(
+                Creation::Volume { name: name.clone(), size_bytes, chunk, source }.labelled(Labels::new()),
+            )
             .await;
         let is_there = created.is_ok();
         let _ = made.send(created.map(|_| operator.ticket()));

@@ -16,7 +16,6 @@ use std::sync::Arc;
 
 use csnap_client::{ClientConfig, Loan, Operator, Reactor, RequestError, Sharing};
 use csnap_nbd::export::{Bitmap, Bitmaps, Export, ExportInfo, Exports, Listed, OpenError};
-use csnap_nbd::shell::age::LOST_WRITES;
 use csnap_nbd::shell::client::Client;
 use csnap_proto::message::local::ClientReport;
 use csnap_proto::message::operate::RefusalKind;
@@ -163,7 +162,7 @@ impl Volumes {
             && let Some(mark) = self.client.mark_of_lost_writes(identity.volume, Client::current().peer.since)
         {
             let why = format!(
-                "{target} {LOST_WRITES} earlier, and this client may have made them; restart \
+                "{target} lost unflushed writes earlier, and this client may have made them; restart \
                  the client, and if it is still refused, remove {}",
                 mark.display()
             );

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use csnap_proto::binding::{Standing, Void};
 use csnap_proto::message::label::ObjectId;
 use csnap_proto::message::owner::Consumer;
-use csnap_proto::{Features, InstanceId, Name, Time};
+use csnap_proto::{InstanceId, Name, Time};
 
 pub use self::owning::Chore;
 pub use self::peer::{GuestSuffix, Role};
@@ -70,7 +70,6 @@ pub enum Flaw {
 pub struct GuestTable {
     node: Name,
     exporter: InstanceId,
-    features: Features,
     are_writes_durable: bool,
     entries: BTreeMap<Key, Entry>,
     connections: BTreeMap<ConnectionId, Connection>,
@@ -176,13 +175,12 @@ impl Entry {
 }
 
 impl GuestTable {
-    /// An empty table, for a pool without features.
+    /// An empty table.
     #[must_use]
     pub fn new(node: Name, exporter: InstanceId) -> Self {
         Self {
             node,
             exporter,
-            features: Features::NONE,
             are_writes_durable: false,
             entries: BTreeMap::new(),
             connections: BTreeMap::new(),
@@ -208,20 +206,9 @@ impl GuestTable {
         self.entries.extend(records.into_iter().map(|record| (record.key(), Entry::new(record, true, now))));
     }
 
-    /// The pool has these features. It never loses one.
-    pub fn add_features(&mut self, features: Features) {
-        self.features = self.features.with(features);
-    }
-
     /// From now on the pool makes every write durable before it is answered.
     pub fn expect_durable_writes(&mut self) {
         self.are_writes_durable = true;
-    }
-
-    /// The features that the pool is known to have.
-    #[must_use]
-    pub fn features(&self) -> Features {
-        self.features
     }
 
     /// The effects of the steps since the last call.

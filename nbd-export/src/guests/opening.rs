@@ -10,7 +10,7 @@ use csnap_nbd::export::OpenError;
 use csnap_proto::binding::Standing;
 use csnap_proto::message::label::ObjectId;
 use csnap_proto::message::owner::{Access, Consumer};
-use csnap_proto::{Feature, GuestId, Name, RECONNECT, Time};
+use csnap_proto::{GuestId, Name, RECONNECT, Time};
 
 use super::{
     ConnectionId, Disk, Effect, Entry, Flaw, FrontEnd, GuestTable, Key, Mode, Peer, PoolIdentity, Record,
@@ -104,9 +104,8 @@ impl GuestTable {
     ) -> ConnectionId {
         let mut record = Record::new(key.clone(), disk, self.node.clone(), peer);
         (record.binding.owner.id, record.pool) = (id, pool);
-        record.binding.owner.is_waiting = record.binding.owner.access == Access::Movable
-            && peer.front_end != FrontEnd::KernelDevice
-            && self.features.has(Feature::GuestProtection);
+        record.binding.owner.is_waiting =
+            record.binding.owner.access == Access::Movable && peer.front_end != FrontEnd::KernelDevice;
         // A local guest keeps its age, because it may have had the disk from an exporter that kept no bindings.
         if is_durable(key) {
             record.since = now.0;

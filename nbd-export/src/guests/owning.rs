@@ -7,7 +7,7 @@ use csnap_proto::binding::{Binding, Void};
 use csnap_proto::message::label::ObjectId;
 use csnap_proto::message::owner::{Access, Need, Obstacle, OwnedDisk, Owner, OwnerRequest};
 use csnap_proto::message::volume::Attach;
-use csnap_proto::{Feature, Generation, GuestId, VolumeId};
+use csnap_proto::{Generation, GuestId, VolumeId};
 
 use super::{Entry, GuestTable, Key, Mode, User};
 
@@ -59,7 +59,7 @@ impl GuestTable {
         let users = || self.connections.values().filter(|connection| connection.disk == (volume, None));
         let is_forced =
             users().any(|connection| matches!(connection.user, User::Tool { is_forced: true, .. }));
-        if !owners.is_empty() || is_forced || !self.features.has(Feature::GuestProtection) {
+        if !owners.is_empty() || is_forced {
             return Attach::Owned { volume, access, owners };
         }
         let need = match self.has_writing_tool((volume, None)) {

@@ -6,7 +6,7 @@
 use csnap_nbd::export::OpenError;
 use csnap_proto::binding::Void;
 use csnap_proto::message::owner::{Access, OwnedDisk, OwnerRequest, Writer};
-use csnap_proto::{FORCE, Feature, GuestId, SHARED};
+use csnap_proto::{FORCE, GuestId, SHARED};
 
 use super::peer::is_machine;
 use super::{ConnectionId, Entry, Flaw, GuestTable, Mode, Stage, User};
@@ -65,16 +65,16 @@ impl GuestTable {
     pub fn announcement(&self, id: ConnectionId) -> Option<Announcement> {
         let connection = self.connections.get(&id)?;
         let writer = match connection.user {
-            User::Tool { is_forced: true, .. } => Some(Writer::ForcedTool),
-            User::Tool { is_forced: false, .. } => Some(Writer::Tool),
+            User::Tool { is_forced: true, .. } => Writer::ForcedTool,
+            User::Tool { is_forced: false, .. } => Writer::Tool,
             // The server has no record of the guest of a writable view.
-            User::Guest(_) => self.record(connection.key.as_ref()?)?.binding.recorded_id().map(Writer::Guest),
+            User::Guest(_) => self
+                .record(connection.key.as_ref()?)?
+                .binding
+                .recorded_id()
+                .map_or(Writer::ForcedTool, Writer::Guest),
         };
-        let volume = connection.disk.0;
-        let request = match writer.filter(|_| self.features.has(Feature::GuestProtection)) {
-            Some(writer) => OwnerRequest::FirstWriteBy(volume, writer),
-            None => OwnerRequest::FirstWrite(volume),
-        };
+        let request = OwnerRequest::FirstWriteBy(connection.disk.0, writer);
         let is_served = |entry: &&Entry| {
             let binding = &entry.record.binding;
             binding.disk == connection.disk

@@ -18,8 +18,8 @@ pub enum CloseReason {
     /// Something else came before Identify.
     #[error("the client did not begin with Identify")]
     NotIdentified,
-    /// The client is of a release before 0.4, and would not understand merges.
-    #[error("the client is older than csnap 0.4; {}", csnap_proto::features::UPGRADE_STEP)]
+    /// The client is of a release before 0.5.
+    #[error("the client is older than csnap 0.5; {}", csnap_proto::features::UPGRADE_STEP)]
     TooOld,
     /// A second Identify.
     #[error("the client sent Identify twice")]

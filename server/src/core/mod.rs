@@ -36,7 +36,7 @@ use std::ops::Range;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal};
 use csnap_proto::message::policy::{Actor, PolicyRequest};
 use csnap_proto::message::volume::{FromServer, Identify, ToServer};
-use csnap_proto::{Epoch, Features, Frame, Layer, Name, RequestId, Term, Time, VolumeId, WallMillis};
+use csnap_proto::{Epoch, Frame, Layer, Name, RequestId, Term, Time, VolumeId, WallMillis};
 use csnap_storage::Capabilities;
 
 use self::access::Access;
@@ -96,11 +96,6 @@ impl ServerCore {
     /// Tells the core what the pool's storage can do. Until then it assumes everything.
     pub fn set_capabilities(&mut self, capabilities: Capabilities) {
         self.lower.turn.set_capabilities(capabilities);
-    }
-
-    /// Tells the core which features the pool had after the takeover. Call it before the first step.
-    pub fn add_features(&mut self, features: Features) {
-        self.lower.turn.add_features(features);
     }
 
     /// Tells the core which nodes it can have [powered off](Task::PowerOff).

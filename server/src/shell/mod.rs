@@ -94,7 +94,7 @@ async fn serve_node(config: &NodeConfig, backend: Backend, pool_id: Option<Strin
 
 async fn serve_pool(
     config: &NodeConfig,
-    mut pool: Pool<PoolStorage>,
+    pool: Pool<PoolStorage>,
     listener: TcpListener,
     mut link: Link,
     orders: mpsc::UnboundedReceiver<Order>,
@@ -113,8 +113,7 @@ async fn serve_pool(
     let replay = StateReplay::within(memory, pool.id());
     let anointed = Box::pin(standby::stand_by(&pool, replay, &listener, &mut link, orders)).await?;
     let Some((taken, orders)) = anointed else { return Ok(()) };
-    pool.toml.features =
-        migrate::at_takeover(&pool, taken.journal.term()).await.context("cannot upgrade the pool")?;
+    migrate::at_takeover(&pool, taken.journal.term()).await.context("cannot upgrade the pool")?;
     let credentials = match credentials {
         Some(credentials) => credentials,
         None => access::create_secret(&pool, taken.journal.term()).await?,

@@ -69,8 +69,6 @@ pub(super) async fn serve<S: Storage>(
     let term = journal.term();
     journal.look_for_pile().await?;
     let mut core = ServerCore::new(term, config, state, now(), wall());
-
-    core.add_features(pool.toml.features);
     core.enable_merging();
     core.set_fence_agents(site.node.fence.keys().cloned().collect());
     let descriptors = Descriptors::new(getrlimit(Resource::Nofile).current);

@@ -220,7 +220,7 @@ impl Desk {
         // The terms are those that the real clients send.
         let term = match &message {
             ToServer::Identify(it) if !matches!(it.attach, Attach::Operator | Attach::Lender(_)) => {
-                csnap_proto::message::merge::FOLLOWS_MERGES
+                csnap_proto::message::volume::CLIENT_RELEASE
             }
             _ => Term(0),
         };
@@ -324,7 +324,7 @@ impl Desk {
         let id = asked.expect("an Advice").1.id;
         self.give(Input::Frame {
             conn: ConnId(conn),
-            frame: Frame { id, term: csnap_proto::message::merge::FOLLOWS_MERGES, message },
+            frame: Frame { id, term: csnap_proto::message::volume::CLIENT_RELEASE, message },
         });
     }
 

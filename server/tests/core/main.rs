@@ -26,6 +26,8 @@ mod reclaim;
 mod restores;
 mod rollbacks;
 mod schedules;
+#[path = "../seeds/mod.rs"]
+mod seeds;
 mod sessions;
 mod staging;
 mod together;

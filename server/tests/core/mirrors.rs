@@ -6,8 +6,8 @@
 //! - A promoted copy has its base's content, and after a planned switch every write of the other site.
 //! - A volume that becomes a copy keeps its writes in a snapshot.
 //!
-//! When the faults end, every primary gets an equal copy. `CSNAP_MIRROR_SEEDS=FIRST..END` chooses the seeds,
-//! and `CSNAP_MIRROR_TRACE=1` prints the requests.
+//! When the faults end, every primary gets an equal copy. `CSNAP_SEEDS` and `CSNAP_SEED_FIRST` choose the seeds,
+//! and `CSNAP_TRACE=1` prints the requests.
 
 mod pool;
 mod round;
@@ -357,10 +357,8 @@ impl World {
 
 /// Returns how often each kind of event has happened.
 fn run_seeds(broken: Broken) -> BTreeMap<&'static str, u64> {
-    let seeds = std::env::var("CSNAP_MIRROR_SEEDS").unwrap_or_else(|_| "0..40".into());
-    let (first, end) = seeds.split_once("..").expect("it cannot fail");
     let mut counts = BTreeMap::new();
-    for seed in first.parse().expect("it cannot fail")..end.parse().expect("it cannot fail") {
+    for seed in crate::seeds::seeds(40) {
         println!("seed {seed}");
         let mut world = World { counts, ..World::new(seed, broken) };
         (0..150).for_each(|_| world.step());

@@ -7,7 +7,7 @@ use csnap_proto::message::label::{Creation, FOR_SCHEDULE, KEEP, PENDING, REPOSIT
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Source};
 use csnap_proto::message::policy::{PolicyReply, PolicyRequest, Rule, ScheduleOptions, Scope};
 use csnap_proto::message::volume::{Attach, FromServer};
-use csnap_proto::{Features, PoolId, RequestToken, Term, WallMillis};
+use csnap_proto::{PoolId, RequestToken, Term, WallMillis};
 use csnap_server::core::Config;
 use csnap_server::core::canary::Broken;
 use csnap_server::state::State;
@@ -70,11 +70,11 @@ impl Year {
             pinned: BTreeSet::new(),
             requests: 0,
         };
-        year.ask(OperatorRequest::PoolUpgrade(Features::STANDARD));
         year.ask(volume_from(Source::Thin, "v", 1 << 20));
         year.ask(volume_from(Source::Empty, "w", 1 << 20));
-        year.ask(OperatorRequest::Policy(PolicyRequest::ScheduleSet {
-            volumes: vec![name("v"), name("w")],
+        year.ask(OperatorRequest::Policy(PolicyRequest::ScheduleSetWith {
+            scope: Scope::Volumes(vec![name("v"), name("w")]),
+            options: ScheduleOptions::default(),
             rule: RULE,
         }));
         year
@@ -115,7 +115,6 @@ impl Year {
             ((self.desk.wall.0 + outage).saturating_add_signed(skew), Term(self.desk.core.term().0 + 1));
         self.real += outage;
         self.desk = Self::server(self.broken, wall, term, self.desk.core.state().clone());
-        self.ask(OperatorRequest::PoolUpgrade(Features::STANDARD));
         self.judge();
     }
 
@@ -377,10 +376,10 @@ fn a_volume_enters_transit_with_a_pattern_that_no_tick_has_applied_yet() {
     for (from, to) in [("y", "x"), ("x", "csnap-moving-1")] {
         year.ask(OperatorRequest::VolumeRename { from: name(from), to: name(to) });
     }
-    let PolicyReply::Schedules(all) = year.ask_policy(PolicyRequest::ScheduleList { after: 0 }) else {
+    let PolicyReply::SchedulesWith(all) = year.ask_policy(PolicyRequest::ScheduleListAll { after: 0 }) else {
         panic!("not a list of schedules")
     };
-    assert!(all.iter().any(|schedule| schedule.volumes == [name("csnap-moving-1")]), "{all:?}");
+    assert!(all.iter().any(|(schedule, _)| schedule.volumes == [name("csnap-moving-1")]), "{all:?}");
 }
 
 #[test]

@@ -13,7 +13,7 @@
 //!   all sums are right;
 //! - recovery that is interrupted in its turn, anywhere, comes to the same.
 //!
-//! `CSNAP_CRASH_SEEDS=n` explores more histories; `CSNAP_CRASH_SEED=n` exactly one.
+//! `CSNAP_SEEDS=n` explores more histories; `CSNAP_SEED_FIRST` names the first.
 
 #[cfg(feature = "canary")]
 mod canaries;

@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use csnap_proto::message::merge::FOLLOWS_MERGES;
+use csnap_proto::message::volume::CLIENT_RELEASE;
 use csnap_proto::message::volume::{FromServer, ToServer};
 use csnap_proto::{Frame, Name, RequestId, Term, Time, WallMillis};
 use csnap_server::core::{self, Config, ConnId, Input, Output, ServerCore};
@@ -136,7 +136,7 @@ impl Server {
     pub(crate) fn say(&mut self, conn: ConnId, message: ToServer) -> RequestId {
         self.requests += 1;
         let id = RequestId(self.requests);
-        self.give(Input::Frame { conn, frame: Frame { id, term: FOLLOWS_MERGES, message } });
+        self.give(Input::Frame { conn, frame: Frame { id, term: CLIENT_RELEASE, message } });
         id
     }
 

@@ -5,7 +5,7 @@
 //! order in which it was made; each term goes on from exactly what the one before it left; and whoever recovers can be
 //! interrupted, again and again, and it still holds.
 //!
-//! `CSNAP_CRASH_SEEDS=n` explores more worlds; `CSNAP_CRASH_SEED=n` exactly one.
+//! `CSNAP_SEEDS=n` explores more worlds; `CSNAP_SEED_FIRST` names the first.
 #![allow(clippy::cast_possible_truncation, reason = "small numbers of a test")]
 
 #[cfg(feature = "canary")]
@@ -60,7 +60,7 @@ fn explore_all(options: &Options, default_seeds: u64) -> usize {
 fn what_a_term_acknowledged_is_in_every_later_term() {
     let (states, worlds) = (explore_all(&Options::default(), WORLDS), seeds(WORLDS).count());
     assert!(
-        states >= STATES_PER_WORLD_MIN * worlds.min(20) || std::env::var_os("CSNAP_CRASH_SEED").is_some(),
+        states >= STATES_PER_WORLD_MIN * worlds.min(20) || std::env::var_os("CSNAP_SEED_FIRST").is_some(),
         "only {states} states"
     );
 }

@@ -10,7 +10,6 @@ use csnap_nbd::core::wire::{
     self, GREETING_MAGIC, OPTION_MAGIC, OPTION_REPLY_MAGIC, handshake_flag, info, option, option_reply,
     transmission_flag,
 };
-use csnap_nbd::shell::age;
 use csnap_nbd::shell::client::{REFUSED_FOR_GOOD, connect_for_device};
 use csnap_proto::{Time, VolumeId};
 use csnap_transport::listener::{self, Also};
@@ -140,14 +139,9 @@ fn ask(stream: &mut (impl Read + Write), option: u32, name: &str) -> anyhow::Res
 #[derive(Debug, derive_more::Display)]
 pub(crate) struct RefusedForGood(String);
 
-/// An exporter of release 0.4 may say only in words that writes were lost.
 fn refusal(kind: u32, payload: &[u8]) -> anyhow::Error {
     let text = String::from_utf8_lossy(payload).into_owned();
-    if kind == REFUSED_FOR_GOOD || text.contains(age::LOST_WRITES) {
-        anyhow::Error::msg(RefusedForGood(text))
-    } else {
-        anyhow::Error::msg(text)
-    }
+    if kind == REFUSED_FOR_GOOD { anyhow::Error::msg(RefusedForGood(text)) } else { anyhow::Error::msg(text) }
 }
 
 /// Closes a connection in good order, so that the exporter does not keep its export for the device.

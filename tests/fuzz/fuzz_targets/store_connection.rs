@@ -22,7 +22,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     decoder.buffer().extend(data);
     let _ = decoder.greeting::<Hello>(1024);
 
-    let (greeting, valid) = (frame::greeting(&(), frame::VERSION_NEWEST), frame::frames_of(data));
+    let (greeting, valid) = (frame::greeting(&(), frame::PROTOCOL), frame::frames_of(data));
     for frames in [data, &valid] {
         drain::<Request>(&greeting, frames);
         drain::<Reply>(&greeting, frames);

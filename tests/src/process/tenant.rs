@@ -102,7 +102,6 @@ impl Tenant {
             let file = open(&storage, FILE).await?;
             storage.extend(&file, offset_of(REGIONS * REGION_BLOCKS)).await?;
             storage.allow_local_reads(&file);
-            storage.use_batches();
             Ok(Ended::TookOver(file))
         });
     }

@@ -118,7 +118,7 @@ fn canary_claim_chunks_ahead_of_a_log_without_copying_them() {
 
 #[test]
 fn canary_say_before_the_sync() {
-    is_caught(3, "say before the sync", &client(ClientCanary::SayBeforeSync), |plan| {
+    is_caught(2, "say before the sync", &client(ClientCanary::SayBeforeSync), |plan| {
         thin(busy(plan, &[Fault::PowerLoss], 2_000_000))
     });
 }
@@ -142,13 +142,12 @@ fn fencing(plan: Plan) -> Plan {
 
 #[test]
 fn canary_hand_a_volume_over_before_the_fence_is_confirmed() {
-    is_caught(2, "free before the fence", &core(CoreCanary::FreeBeforeFence), fencing);
+    is_caught(7, "free before the fence", &core(CoreCanary::FreeBeforeFence), fencing);
 }
 
 /// Thin volumes on storage that keeps notes, whose writers die.
 fn noting(plan: Plan) -> Plan {
     let mut plan = thin(fencing(plan));
-    plan.pool = plan.pool.with(csnap_proto::Feature::Notes.into());
     plan.work.create_every = 300_000;
     plan
 }
@@ -160,7 +159,7 @@ fn canary_end_a_session_without_adopting_its_notes() {
 
 #[test]
 fn canary_answer_a_copy_up_that_has_neither_a_note_nor_a_commit() {
-    is_caught(3, "answer without a note", &client(ClientCanary::AnswerWithoutNote), noting);
+    is_caught(2, "answer without a note", &client(ClientCanary::AnswerWithoutNote), noting);
 }
 
 #[test]
@@ -180,7 +179,7 @@ fn canary_drop_a_note_before_its_commit() {
 #[test]
 fn canary_touch_a_volume_with_an_older_osd_map() {
     let canaries = Canaries { files: Some(csnap_client::files::Canary::IgnoreFences), ..Canaries::default() };
-    is_caught(4, "ignore fences", &canaries, fencing);
+    is_caught(9, "ignore fences", &canaries, fencing);
 }
 
 #[test]
@@ -214,7 +213,7 @@ fn canary_resize_over_a_rollback() {
 #[test]
 fn canary_make_a_clone_flat_without_a_sync() {
     let canaries = Canaries { flat_without_sync: true, ..Canaries::default() };
-    is_caught(7, "make a clone flat without a sync", &canaries, |plan| {
+    is_caught(1, "make a clone flat without a sync", &canaries, |plan| {
         let mut plan = thin(busy(plan, &[Fault::PowerLoss], 2_000_000));
         (plan.work.clones, plan.work.flat) = (6, 0.1);
         plan
@@ -223,7 +222,7 @@ fn canary_make_a_clone_flat_without_a_sync() {
 
 #[test]
 fn canary_keep_unique_bits_over_growth() {
-    is_caught(1, "keep unique bits over growth", &client(ClientCanary::KeepUniqueOverGrowth), |plan| {
+    is_caught(15, "keep unique bits over growth", &client(ClientCanary::KeepUniqueOverGrowth), |plan| {
         let mut plan = busy(plan, &[], 1_000_000);
         (plan.work.resize, plan.work.create_every) = (0.05, 2_000_000);
         plan
@@ -239,14 +238,14 @@ fn canary_claim_without_a_recall() {
 
 #[test]
 fn canary_skip_the_reclaim() {
-    is_caught(4, "skip the reclaim", &core(CoreCanary::SkipReclaim), |plan| {
+    is_caught(8, "skip the reclaim", &core(CoreCanary::SkipReclaim), |plan| {
         multi(thin(slow_writes(busy(plan, &[Fault::KillServer], 1_000_000))))
     });
 }
 
 #[test]
 fn canary_resumed_counts_as_drained() {
-    is_caught(7, "who was resumed counts as drained", &core(CoreCanary::ResumedCountsAsDrained), |plan| {
+    is_caught(8, "who was resumed counts as drained", &core(CoreCanary::ResumedCountsAsDrained), |plan| {
         slow_syncs(multi(busy(plan, &[], 1_000_000)))
     });
 }
@@ -300,7 +299,7 @@ fn canary_act_without_the_gate() {
 
 #[test]
 fn canary_gate_read_before_the_sync() {
-    is_caught(1, "gate read before the sync", &term(TermCanary::GateBeforeSync), |plan| {
+    is_caught(3, "gate read before the sync", &term(TermCanary::GateBeforeSync), |plan| {
         busy(plan, &[Fault::HitService, Fault::PauseNode], 2_000_000)
     });
 }
@@ -318,7 +317,7 @@ fn canary_look_for_the_seal_before_closing_the_gate() {
 
 #[test]
 fn canary_two_successors() {
-    is_caught(3, "two successors", &term(TermCanary::TwoSuccessors), |plan| {
+    is_caught(2, "two successors", &term(TermCanary::TwoSuccessors), |plan| {
         busy(plan, &[Fault::FreezeTakeover, Fault::HitTakeover], 2_000_000)
     });
 }
@@ -342,14 +341,14 @@ fn canary_start_the_walk_anywhere() {
 
 #[test]
 fn canary_confirm_a_create_without_draining_anew() {
-    is_caught(19, "confirm a create without draining anew", &core(CoreCanary::NotDrainedAnew), |plan| {
+    is_caught(8, "confirm a create without draining anew", &core(CoreCanary::NotDrainedAnew), |plan| {
         slow_writes(busy(plan, &[Fault::KillServer, Fault::Cut, Fault::Cut], 300_000))
     });
 }
 
 #[test]
 fn canary_answer_a_known_advice_at_once() {
-    is_caught(1, "answer a known advice at once", &client(ClientCanary::AdviceNotAnew), |plan| {
+    is_caught(2, "answer a known advice at once", &client(ClientCanary::AdviceNotAnew), |plan| {
         slow_syncs(slow_writes(multi(busy(plan, &[Fault::KillServer, Fault::Cut], 2_000_000))))
     });
 }
@@ -391,7 +390,7 @@ fn canary_answer_an_advice_without_a_drain() {
 
 #[test]
 fn canary_drain_without_a_sync() {
-    is_caught(13, "drain without a sync", &client(ClientCanary::DrainWithoutSync), |plan| {
+    is_caught(38, "drain without a sync", &client(ClientCanary::DrainWithoutSync), |plan| {
         busy(plan, &[Fault::PowerLoss], 1_000_000)
     });
 }
@@ -443,7 +442,7 @@ fn canary_grant_what_a_reader_has_locked() {
 
 #[test]
 fn canary_grant_before_locks_are_uploaded() {
-    is_caught(9, "grant before locks are uploaded", &core(CoreCanary::SkipUpload), |plan| {
+    is_caught(20, "grant before locks are uploaded", &core(CoreCanary::SkipUpload), |plan| {
         locking_reads(busy(plan, &[Fault::KillServer, Fault::Partition, Fault::Cut], 300_000))
     });
 }
@@ -511,7 +510,7 @@ fn canary_apply_a_resend_twice() {
 #[test]
 fn canary_share_an_earlier_sync() {
     is_caught(
-        14,
+        5,
         "let a flush share an earlier sync",
         &client(ClientCanary::FlushSharesEarlierSync),
         |plan| {

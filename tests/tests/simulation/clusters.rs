@@ -17,7 +17,7 @@ fn run(worlds: u64, shape: fn(Plan) -> Plan) -> Report {
     for failure in &report.failures {
         println!("seed {}: {}", failure.seed, failure.what);
         println!(
-            "  alone: CSNAP_SEEDS=1 CSNAP_SEED_FIRST={} CSNAP_TRACE=1 ./test --no-capture clusters::",
+            "  alone: CSNAP_SEEDS=1 CSNAP_SEED_FIRST={} CSNAP_TRACE=1 ./test -k --no-capture clusters::",
             failure.seed
         );
     }

@@ -1,6 +1,6 @@
 //! A fenced mutex in simulated worlds: clients append under the term of a lock to a register that refuses old terms, while
-//! holders are stopped past their lease and lockds die, stop and are cut off. `CSNAP_MUTEX_SEEDS` worlds (300), from the
-//! seed `CSNAP_MUTEX_SEED_FIRST` (1) on.
+//! holders are stopped past their lease and lockds die, stop and are cut off. `CSNAP_SEEDS` worlds (300), from the
+//! seed `CSNAP_SEED_FIRST` (1) on.
 
 use csnap_tests::mutex;
 use csnap_tests::plan::{Canaries, Plan};
@@ -9,7 +9,7 @@ use crate::number;
 
 #[test]
 fn terms_never_decrease_and_no_acknowledged_append_is_lost() {
-    let (first, count) = (number("CSNAP_MUTEX_SEED_FIRST", 1), number("CSNAP_MUTEX_SEEDS", 300));
+    let (first, count) = (number("CSNAP_SEED_FIRST", 1), number("CSNAP_SEEDS", 300));
     let trace = std::env::var_os("CSNAP_TRACE").is_some();
     let sum = mutex::run(first..first + count, 10, |seed| {
         let plan = mutex::plan(seed, Canaries::default());

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use csnap_proto::message::label::Creation;
 use csnap_proto::message::mirror::{Change, Kind, RUN_VOLUMES_MAX, Role};
 use csnap_proto::message::operate::OperatorRequest;
-use csnap_proto::message::policy::PolicyRequest;
 use csnap_proto::{Epoch, Name, RequestToken, Target, VolumeId};
 use serde::{Deserialize, Serialize};
 
@@ -48,9 +47,9 @@ pub fn take(
         wanted.iter().map(|it| Target { volume: it.row.name.clone(), snapshot: snapshot.clone() }),
     );
     let labels = Kind::Sent(own.newest_run().map_or(1, |last| last.wrapping_add(1))).labels();
-    let create = PolicyRequest::CreateLabelled(Creation::Snapshots { targets, token, freeze: false }, labels);
+    let create = Creation::Snapshots { targets, token, freeze: false }.labelled(labels);
     let replaced = wanted.iter().flat_map(|it| sent(it, |epoch| Some(epoch) == it.row.state.base));
-    (replaced.collect(), (!wanted.is_empty()).then_some(OperatorRequest::Policy(create)))
+    (replaced.collect(), (!wanted.is_empty()).then_some(create))
 }
 
 /// The new bases, and the snapshots that they replace. A base never goes back while the site has it, because a confirmation may be late.

@@ -1,9 +1,8 @@
 //! What was written between two epochs: the chunks with a birth between them. It costs what changed.
 
 use csnap_proto::ids::{Epoch, VolumeId};
-use csnap_proto::limits::CHUNKS_PER_PAGE;
 use csnap_proto::message::operate::BirthCursor;
-use csnap_proto::units::{Chunk, ChunkRange};
+use csnap_proto::units::ChunkRange;
 
 use super::{State, Walk};
 
@@ -23,25 +22,6 @@ impl State {
         let is_whole = |at: Epoch| volume.snapshots.get(at).is_some_and(|it| !it.is_partial());
         std::iter::successors(older(&epoch), older)
             .find(|at| volume.lineage.sees(epoch, *at) && is_whole(*at))
-    }
-
-    /// The map ranges that have any birth, and where to look on. In every epoch, all other chunks are in the head file or inherited.
-    pub fn mapped(
-        &self,
-        volume: VolumeId,
-        after: Option<BirthCursor>,
-    ) -> Option<(Vec<ChunkRange>, Option<BirthCursor>)> {
-        let walk = Walk::resume(self.volume(volume)?, after);
-        let start = walk.after.unwrap_or(BirthCursor { epoch: Epoch::BEFORE_ALL, page: 0 });
-        let mut pages = self.volume(volume)?.map.births().pages(start, Epoch(u64::MAX)).map(|(at, _)| at);
-        let range = |at: BirthCursor| ChunkRange {
-            first: Chunk(at.page.saturating_mul(CHUNKS_PER_PAGE)),
-            count: CHUNKS_PER_PAGE,
-        };
-        Some((
-            pages.by_ref().take(PAGES_PER_LOOK_MAX).map(range).collect(),
-            pages.next().map(|at| walk.cursor(at)),
-        ))
     }
 
     /// Runs of chunks that were written after the epoch `from`, up to the epoch `until`, and where to look on, if there is

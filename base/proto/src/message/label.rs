@@ -133,7 +133,13 @@ impl Creation {
         }
     }
 
-    /// The request without labels, in the form that the oldest servers know.
+    /// The request that a program sends.
+    #[must_use]
+    pub fn labelled(self, labels: Labels) -> OperatorRequest {
+        OperatorRequest::Policy(PolicyRequest::CreateLabelled(self, labels))
+    }
+
+    /// The request without labels, as the server carries it out.
     #[must_use]
     pub fn into_plain(self) -> OperatorRequest {
         match self {

@@ -387,7 +387,7 @@ pub enum FromAgent {
     ServerAccess {
         /// The client does the handshake with this certificate. Without one, the agent has authenticated the socket.
         tls: Option<TlsFiles>,
-        /// Always false. Release 0.4 expects the field.
+        /// Always false. Release 0.5 expects the field.
         unused: bool,
     },
     /// Answer to [`ToAgent::Supported`].

@@ -3,12 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::volume::check_ranges;
-use crate::ids::{Epoch, Term, VolumeId};
+use crate::ids::{Epoch, VolumeId};
 use crate::units::{ChunkRange, Layer};
-
-/// Since 0.4, a client that attaches sends at least this as the term of its `Identify` frame. The server admits no older client,
-/// because that would not understand [`Merged`](super::volume::FromServer::Merged).
-pub const FOLLOWS_MERGES: Term = Term(1);
 
 /// Chunks that move to another layer of their volume, at the same offsets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -54,15 +54,14 @@ pub enum Fenced {
     /// A node: every session of its processes, and every older server that ran there. Refused while one of the sessions
     /// is connected.
     Node(Name),
-    /// As [`Self::Node`], but refused as `Exists` if the node has a volume attached, or a guest there owns one. Only for a server that
-    /// knows [`Feature::GuestProtection`](crate::Feature::GuestProtection).
+    /// As [`Self::Node`], but refused as `Exists` if the node has a volume attached, or a guest there owns one.
     NodeWithoutVolumes(Name),
 }
 
 /// A request of an operator. New kinds come last: during an upgrade old programs speak with new ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OperatorRequest {
-    /// Make a volume. → [`OperatorReply::Volume`].
+    /// Make a volume. Programs send this as a [`PolicyRequest::CreateLabelled`], except those of 0.5. → [`OperatorReply::Volume`].
     VolumeCreate {
         /// Must be free.
         name: Name,
@@ -101,7 +100,8 @@ pub enum OperatorRequest {
         /// Its name.
         name: Name,
     },
-    /// → [`OperatorReply::Snapshot`] once drained and durable.
+    /// Programs send this as a [`PolicyRequest::CreateLabelled`], except those of 0.5. → [`OperatorReply::Snapshot`] once drained and
+    /// durable.
     SnapshotCreate {
         /// New snapshot.
         target: Target,
@@ -128,7 +128,8 @@ pub enum OperatorRequest {
         to: Name,
     },
     /// Acknowledged at once; space comes back in the background. One that has clones goes with the last of them, and is called
-    /// otherwise until then: → [`OperatorReply::Snapshot`]. Else → [`OperatorReply::Done`].
+    /// otherwise until then: → [`OperatorReply::Snapshot`]. Else → [`OperatorReply::Done`]. Only 0.5 sends this; see
+    /// [`Self::SnapshotsDelete`].
     SnapshotDelete {
         /// Which.
         target: Target,
@@ -206,7 +207,7 @@ pub enum OperatorRequest {
         forget: bool,
     },
     /// A volume that the asking session imports, or had blocked by `VolumeRestore`, holds what a snapshot elsewhere holds. It gets
-    /// that snapshot, and is everybody's. → [`OperatorReply::Snapshot`].
+    /// that snapshot, and is everybody's. → [`OperatorReply::Snapshot`]. Only 0.5 sends this; see [`Self::VolumeReceivedAt`].
     VolumeReceived {
         /// The snapshot.
         target: Target,
@@ -338,15 +339,9 @@ pub enum OperatorRequest {
     Policy(PolicyRequest),
     /// About the guests that own disks. → [`OperatorReply::Owner`], or [`OperatorReply::Done`].
     Owner(OwnerRequest),
-    /// The ranges in which any chunk has an entry in the map, a page at a time. → [`OperatorReply::Mapped`]. Only 0.4 sends it.
-    Mapped {
-        /// Whose map.
-        volume: VolumeId,
-        /// Continue there.
-        after: Option<BirthCursor>,
-    },
-    /// The layers that wait to be merged, a page at a time. → [`OperatorReply::MergeBacklog`]. Only for a server that knows
-    /// [`Feature::MergedLayers`](crate::Feature::MergedLayers).
+    /// Keeps the number of a request that no supported release sends.
+    RetiredMapped(super::Never),
+    /// The layers that wait to be merged, a page at a time. → [`OperatorReply::MergeBacklog`].
     MergeBacklog {
         /// The first layer to count.
         from: crate::Layer,
@@ -432,7 +427,6 @@ impl OperatorRequest {
                 | Self::Probe { .. }
                 | Self::SnapshotHash { hash: None, .. }
                 | Self::Diff { .. }
-                | Self::Mapped { .. }
                 | Self::MergeBacklog { .. }
                 | Self::VolumeBorrow { .. }
                 | Self::Owner(_)

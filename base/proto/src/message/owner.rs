@@ -68,8 +68,7 @@ pub struct Owner {
     pub is_away: bool,
     /// The guest has written the volume. The destination of a migration has not.
     pub has_written: bool,
-    /// A movable guest that has done no more than open the disk, as the destination of a migration has. Needs
-    /// [`Feature::GuestProtection`](crate::Feature::GuestProtection).
+    /// A movable guest that has done no more than open the disk, as the destination of a migration has.
     pub is_waiting: bool,
 }
 
@@ -168,7 +167,7 @@ impl Ownership {
     }
 }
 
-/// Only for a server that knows [`Feature::Owners`](crate::Feature::Owners). Each request can be repeated, so no result is stored.
+/// Each request can be repeated, so no result is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OwnerRequest {
     /// Makes a guest an owner, or confirms that it is one. → [`OwnerReply::Owned`]. A refusal of the kind `Gone` is final.
@@ -203,8 +202,7 @@ pub enum OwnerRequest {
     },
     /// From now on, a refusal on this connection is preceded by its [`Obstacle`], if it has one.
     WantObstacles,
-    /// The asking process is about to change a volume for the first time in its session. → [`OwnerReply::Disks`], with that volume if
-    /// the node has owners of it.
+    /// As [`Self::FirstWriteBy`] for [`Writer::ForcedTool`]. Only 0.5 sends this.
     FirstWrite(VolumeId),
     /// A tool connects again. Refused as `Gone` if a fence took its volume from its last exporter, unless it gets that volume unchanged.
     ToolReturns {
@@ -215,11 +213,12 @@ pub enum OwnerRequest {
         /// The exporter that the tool was connected to.
         exporter: InstanceId,
     },
-    /// As [`Self::FirstWrite`], for the first write of one client in the session. Refused as `Gone` for a guest that is no owner, and as
-    /// `Busy` for a tool while the volume has an owner. Needs [`Feature::GuestProtection`](crate::Feature::GuestProtection).
+    /// A client of the asking process is about to change a volume for the first time in the session. → [`OwnerReply::Disks`], with that
+    /// volume if the node has owners of it. Refused as `Gone` for a guest that is no owner, and as
+    /// `Busy` for a tool while the volume has an owner.
     FirstWriteBy(VolumeId, Writer),
     /// Applies to the later snapshots and rollbacks on this connection. If one of them lacks consent, its answer is
-    /// [`OwnerReply::Losses`]. Only for a server that knows [`Feature::GuestProtection`](crate::Feature::GuestProtection).
+    /// [`OwnerReply::Losses`].
     Consent(Consent),
 }
 
@@ -230,7 +229,7 @@ pub enum Writer {
     Guest(GuestId),
     /// A client that is no guest.
     Tool,
-    /// A tool whose export name ends in [`FORCE`](crate::FORCE).
+    /// A tool whose export name ends in [`FORCE`](crate::FORCE), or the guest of a writable view, of which the server has no record.
     ForcedTool,
 }
 

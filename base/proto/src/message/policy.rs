@@ -182,6 +182,9 @@ pub struct Marks {
     pub is_damaged: bool,
 }
 
+/// The owner of a hold for which no other is named.
+pub const DEFAULT_OWNER: &str = "default";
+
 /// See the module.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PolicyRequest {
@@ -190,24 +193,16 @@ pub enum PolicyRequest {
         /// At most [`NAME_BYTES_MAX`] bytes.
         user: String,
     },
-    /// Puts volumes into one new schedule, and takes them out of any other. → `Done`.
-    ScheduleSet {
-        /// 1 to [`SNAPSHOTS_PER_CREATE_MAX`].
-        volumes: Vec<Name>,
-        /// Must be valid.
-        rule: Rule,
-    },
+    /// Keeps the number of a request that no supported release sends.
+    RetiredScheduleSet(super::Never),
     /// Takes a volume out of its schedule. Its snapshots become ordinary ones. → `Done`.
     ScheduleRemove {
         /// Which.
         volume: Name,
     },
-    /// → [`PolicyReply::Schedules`].
-    ScheduleList {
-        /// Continue after this number; 0 at first.
-        after: u64,
-    },
-    /// Places or releases a hold. → `Done`.
+    /// Keeps the number of a request that no supported release sends.
+    RetiredScheduleList(super::Never),
+    /// As [`Self::HoldAs`] for [`DEFAULT_OWNER`]. Only 0.5 sends this.
     Hold {
         /// The snapshot.
         target: Target,
@@ -247,7 +242,7 @@ pub enum PolicyRequest {
         /// Continue after this number; 0 at first.
         after: u64,
     },
-    /// As [`Self::ScheduleSet`], with options or a pattern. → `Done`.
+    /// Puts volumes into one new schedule and takes them out of any other, or sets a pattern. → `Done`.
     ScheduleSetWith {
         /// For which volumes.
         scope: Scope,
@@ -265,7 +260,7 @@ pub enum PolicyRequest {
         /// Continue after this snapshot.
         after: Option<(VolumeId, Epoch)>,
     },
-    /// As [`Self::ScheduleList`]. → [`PolicyReply::SchedulesWith`].
+    /// As [`Self::ScheduleListAll`], without the volumes that are not primary in a mirror. Only 0.5 sends this.
     ScheduleListWith {
         /// Continue after this number; 0 at first.
         after: u64,
@@ -354,23 +349,21 @@ pub enum PolicyRequest {
         renews: bool,
     },
     /// The snapshots that belong to a volume's schedule, including those that something keeps from being pruned now.
-    /// → [`PolicyReply::Snapshots`]. Only for a server that knows [`Feature::MergedLayers`](crate::Feature::MergedLayers).
+    /// → [`PolicyReply::Snapshots`].
     ScheduledList {
         /// Which.
         volume: VolumeId,
         /// Continue after this snapshot.
         after: Option<Epoch>,
     },
-    /// Changes nothing, and is refused whenever [`Self::Trash`] without `bypass` would be. → `Done`. Only for a server that knows
-    /// [`Feature::GuestProtection`](crate::Feature::GuestProtection).
+    /// Changes nothing, and is refused whenever [`Self::Trash`] without `bypass` would be. → `Done`.
     TrashPreview {
         /// Which.
         volume: Name,
         /// It may have snapshots.
         recursive: bool,
     },
-    /// As [`Self::ScheduleListWith`], with the volumes that a schedule skips because they are not primary. Only for a server that knows
-    /// [`Feature::Mirrors`](crate::Feature::Mirrors).
+    /// The schedules, also with the volumes that they skip because these are not primary. → [`PolicyReply::SchedulesWith`].
     ScheduleListAll {
         /// Continue after this number; 0 at first.
         after: u64,
@@ -384,10 +377,6 @@ impl PolicyRequest {
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         match self {
             Self::Introduce { user } if user.len() > NAME_BYTES_MAX => Err("length of a user's name"),
-            Self::ScheduleSet { volumes, .. } if !(1..=SNAPSHOTS_PER_CREATE_MAX).contains(&volumes.len()) => {
-                Err("number of volumes")
-            }
-            Self::ScheduleSet { rule, .. } if !rule.is_valid() => Err("a schedule's rule"),
             Self::ScheduleSetWith { scope, rule, .. } | Self::SchedulePreview { scope, rule, .. }
                 if !scope.is_valid() || !rule.is_valid() =>
             {
@@ -413,8 +402,7 @@ impl PolicyRequest {
     #[must_use]
     pub fn is_mutating(&self) -> bool {
         match self {
-            Self::ScheduleSet { .. }
-            | Self::ScheduleRemove { .. }
+            Self::ScheduleRemove { .. }
             | Self::Hold { .. }
             | Self::Verified { .. }
             | Self::ScheduleSetWith { .. }
@@ -437,8 +425,8 @@ impl PolicyRequest {
 /// A list is one page, in order. The asker continues after its last row, until a page is empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PolicyReply {
-    /// By number.
-    Schedules(Vec<ScheduleInfo>),
+    /// Keeps the number of a reply that no supported release sends.
+    Retired(super::Never),
     /// By volume id and epoch.
     Marked(Vec<Marked>),
     /// The volume's limit from now on.

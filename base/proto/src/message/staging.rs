@@ -7,7 +7,7 @@ use crate::{Epoch, RequestToken, Target, VolumeId};
 /// The name of the hidden snapshot that keeps a paused or interrupted stream. No other snapshot's name may begin with it.
 pub const PARKED: &str = "csnap-partial-stream";
 
-/// Only for a server that knows [`Feature::Staging`](crate::Feature::Staging). The staging ends with
+/// The staging ends with
 /// [`VolumeReceivedAt`](super::operate::OperatorRequest::VolumeReceivedAt), with [`Self::Abandon`], or with the asking session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StagingRequest {

@@ -48,7 +48,7 @@ pub enum Attach {
     /// rollback is over.
     Lent(VolumeId),
     /// As [`Self::Writer`], [`Self::InTurn`] or [`Self::Multi`], by an exporter. Refused as busy unless all its guests own the volume.
-    /// Except as a concurrent writer, it announces its [first write](super::owner::OwnerRequest::FirstWrite).
+    /// Except as a concurrent writer, it announces its [first write](super::owner::OwnerRequest::FirstWriteBy).
     Owned {
         /// The volume, whatever it is called by now.
         volume: VolumeId,
@@ -57,8 +57,7 @@ pub enum Attach {
         /// The guests that will use the attachment.
         owners: Vec<GuestId>,
     },
-    /// As [`Self::Owned`], by an exporter that serves the volume only to tools. It never takes the volume from a guest. Needs
-    /// [`Feature::GuestProtection`](crate::Feature::GuestProtection).
+    /// As [`Self::Owned`], by an exporter that serves the volume only to tools. It never takes the volume from a guest.
     ///
     /// A refusal of the kind `Invalid` is final. `TimedOut` means that the volume's holder is lost, and that a write could fence it.
     Tool {
@@ -338,8 +337,8 @@ pub enum ToServer {
     },
     /// Confirms the [`FromServer::Merged`] of this volume: no I/O uses the old locations. Has no answer.
     MergeFollowed(VolumeId),
-    /// Which of these chunks, from the first on, have no entry in the map of the attached volume or of an ancestor? Only after
-    /// [`FromServer::AnswersUnmapped`]. → [`FromServer::Map`], with the place that they share, or with no extent.
+    /// Which of these chunks, from the first on, have no entry in the map of the attached volume or of an ancestor?
+    /// → [`FromServer::Map`], with the place that they share, or with no extent.
     QueryUnmapped {
         /// Of any length.
         range: ChunkRange,
@@ -439,9 +438,9 @@ pub enum FromServer {
     Obstacle(Obstacle),
     /// Unasked: chunks of the attached volume, or of an ancestor, have moved. → [`ToServer::MergeFollowed`].
     Merged(Merge),
-    /// Unasked, to a client that has identified with [`ASKS_UNMAPPED`]: this server knows [`ToServer::QueryUnmapped`].
+    /// Only a client of 0.5 needs this, before it sends [`ToServer::QueryUnmapped`].
     AnswersUnmapped,
-    /// Unasked, to a writer that has identified with [`LEAVES_NOTES`]: the pool has [`Feature::Notes`](crate::Feature::Notes).
+    /// Only a client of 0.5 needs this, before it leaves notes.
     AdoptsNotes,
 }
 
@@ -552,12 +551,11 @@ impl FromServer {
     }
 }
 
-/// A server's term as the header of its frames carries it; operators and clients send 0, or
-/// [`FOLLOWS_MERGES`](super::merge::FOLLOWS_MERGES) or [`ASKS_UNMAPPED`] with their [`Identify`].
+/// The term in the header of a frame that no server sends, except for [`CLIENT_RELEASE`].
 pub const NO_TERM: Term = Term(0);
 
-/// The term of the [`Identify`] frame of a client that follows merges, and also understands [`FromServer::AnswersUnmapped`].
-pub const ASKS_UNMAPPED: Term = Term(2);
+/// The term in the [`Identify`] frame of a client that attaches something. It names the client's release.
+pub const CLIENT_RELEASE: Term = Term(4);
 
-/// The same for a client that also understands [`FromServer::AdoptsNotes`].
-pub const LEAVES_NOTES: Term = Term(3);
+/// The same for release 0.5. A server admits no older client, which would ignore owners and encryption.
+pub const CLIENT_RELEASE_MIN: Term = Term(3);

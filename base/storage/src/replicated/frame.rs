@@ -13,10 +13,8 @@ use serde::de::DeserializeOwned;
 
 use super::payload;
 
-/// The versions of the protocols of stores that this release speaks. Version 4 adds permits, batches of writes, and notes.
-pub const VERSION_OLDEST: u8 = 3;
-/// See [`VERSION_OLDEST`].
-pub const VERSION_NEWEST: u8 = 4;
+/// The version of the protocols of stores. A peer names its newest version, and a newer peer falls back to this one.
+pub const PROTOCOL: u8 = 4;
 
 /// As for all messages between daemons.
 pub const BODY_BYTES_MAX: usize = 1 << 20;
@@ -267,7 +265,7 @@ mod tests {
 
     #[test]
     fn greetings_and_frames_have_the_bytes_of_release_0_4() {
-        assert_eq!(greeting(&7_u32, VERSION_OLDEST), [6, 0, 0, 0, 7, 3, 99, 77, 92, 152]);
+        assert_eq!(greeting(&7_u32, 3), [6, 0, 0, 0, 7, 3, 99, 77, 92, 152]);
         let mut frames = Frames::default();
         frames.push(&vec![8_u8, 9]);
         assert_eq!(Vec::from_iter(frames.into_parts()).concat(), [3, 0, 0, 0, 76, 85, 242, 169, 2, 8, 9]);
@@ -303,7 +301,7 @@ mod tests {
             let parts = Vec::from_iter(frames.into_parts());
             assert_eq!(parts.iter().any(|part| part.as_ptr() == data.as_ptr()), is_shared);
 
-            let (mut decoder, _) = after(&greeting(&7_u32, VERSION_NEWEST));
+            let (mut decoder, _) = after(&greeting(&7_u32, PROTOCOL));
             decoder.buffer().extend(parts.concat());
             let received = decoder.buffer().as_ptr_range();
             let Ok(Some((Answer::Data(found), _))) = decoder.next(1 << 20) else { panic!("it is lost") };
@@ -316,7 +314,7 @@ mod tests {
     fn no_flipped_bit_passes() {
         let frames = frames_of(&encode(&b"guest data".as_slice()));
         for bit in 0..8 * frames.len() {
-            let (mut decoder, _) = after(&greeting(&7_u32, VERSION_NEWEST));
+            let (mut decoder, _) = after(&greeting(&7_u32, PROTOCOL));
             decoder.buffer().extend(&frames);
             decoder.buffer()[bit / 8] ^= 1 << (bit % 8);
             assert!(!matches!(decoder.next::<Vec<u8>>(1 << 30), Ok(Some(_))), "bit {bit}");
@@ -327,7 +325,7 @@ mod tests {
     fn a_long_message_takes_several_frames_and_none_is_over_the_limit() {
         let message = vec![7; 2 * BODY_BYTES_MAX];
         let decode = |frames: &[u8], bytes_max| {
-            let (mut decoder, _) = after(&greeting(&7_u32, VERSION_NEWEST));
+            let (mut decoder, _) = after(&greeting(&7_u32, PROTOCOL));
             decoder.buffer().extend(frames);
             decoder.next::<Vec<u8>>(bytes_max).map(|found| found.map(|(found, _)| found == message))
         };

@@ -65,6 +65,11 @@ impl Layers {
 }
 
 impl ClientCore {
+    /// For a pool whose server might ignore the notes of a fenced writer. Call it before the first request.
+    pub fn forgo_notes(&mut self) {
+        self.forgoes_notes = true;
+    }
+
     /// Whether an answered write is durable, and known to be in its layer, without a flush.
     pub(in crate::core) fn keeps_notes(&self) -> bool {
         self.layers.as_ref().is_some_and(|layers| layers.notes.is_some())

@@ -186,7 +186,7 @@ impl World {
                     self.fast_open = true;
                 }
                 Output::StartIo { io, op } => self.on_start_io(io, op),
-                Output::NewLayer { .. } | Output::UseBatches => unreachable!("the volume is not thin"),
+                Output::NewLayer { .. } => unreachable!("the volume is not thin"),
                 Output::Complete { request, result } => self.on_complete(request.0, result),
             }
         }

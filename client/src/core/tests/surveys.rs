@@ -10,7 +10,6 @@ fn thin_writer(canaries: Canaries) -> Rig {
         (Rig::new(CoreConfig { canaries, ..writer_config() }), identify_ok(2, false, false));
     ok.geometry.as_mut().expect("it has one").head = Head::Thin { from: Epoch(2), clone_of: None };
     rig.attach(ok);
-    rig.frame(RequestId(0), FromServer::AnswersUnmapped);
     rig
 }
 
@@ -74,11 +73,8 @@ fn canary_survey_over_uncommitted() {
 }
 
 #[test]
-fn a_survey_fails_with_its_connection_and_is_not_asked_of_an_older_server() {
+fn a_survey_fails_with_its_connection() {
     let mut rig = thin_writer(Canaries::default());
     rig.request(Op::Survey, 0, CHUNKS);
     assert!(matches!(completed(&rig.step(Input::Disconnected { conn: ConnId(1) }))[..], [(1, Err(_))]));
-    rig.attach(identify_ok(2, false, false));
-    let out = rig.request(Op::Survey, 0, CHUNKS);
-    assert!(matches!((&sent(&out)[..], &completed(&out)[..]), ([], [(2, Err(_))])));
 }

@@ -6,9 +6,6 @@ use std::path::Path;
 
 use csnap_proto::Time;
 
-/// In the refusal of a client that may have lost writes.
-pub const LOST_WRITES: &str = "lost unflushed writes";
-
 /// Connects to an exporter on behalf of a client that has existed `since` then.
 ///
 /// # Errors

@@ -29,7 +29,7 @@ impl Pool {
         if let PoolStorage::Replicated(stores) = &storage {
             pool.group = stores.group();
         }
-        pool.are_writes_durable = storage.capabilities().keeps_notes() && pool.features().has(Feature::Notes);
+        pool.are_writes_durable = storage.capabilities().keeps_notes();
         Ok(pool)
     }
 
@@ -37,7 +37,7 @@ impl Pool {
         self.features.iter().filter_map(|name| Feature::named(name)).fold(Features::NONE, Features::with)
     }
 
-    /// Stores of an older release name no group.
+    /// Only a replicated pool has a group.
     pub(super) fn is(&self, (id, group): &(String, Option<u64>)) -> bool {
         self.id == *id && self.group.zip(*group).is_none_or(|(now, then)| now == then)
     }

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use csnap_proto::Feature;
 use csnap_proto::message::operate::OperatorReply;
 use csnap_proto::message::owner::{OwnedDisk, OwnerReply, OwnerRequest};
 use tokio::task::JoinSet;
@@ -19,7 +18,7 @@ use crate::guests::{Chore, Key};
 const SWEEP_EVERY: Duration = Duration::from_millis(200);
 const RENEW_EVERY: Duration = Duration::from_secs(1);
 
-/// Without guests, only an upgrade of the pool or a late message of an earlier exporter can need attention.
+/// Without guests, only a late message of an earlier exporter can need attention.
 const IDLE_RENEW_EVERY: Duration = Duration::from_secs(30);
 
 impl Guests {
@@ -67,10 +66,6 @@ impl Guests {
 
     /// Releases the owners that have no active binding, and records the guests that the server lacks.
     async fn reconcile(&self) -> Result<(), Failure> {
-        if !self.bindings().step(|table| table.features()).has(Feature::Notes) {
-            // The pool may have been upgraded. The owners are renewed even if its settings cannot be read.
-            let _ = self.read_pool().await;
-        }
         let disks = self.owned_disks().await?;
         for chore in self.bindings().step(|table| table.reconcile(&disks)) {
             match chore {

@@ -5,11 +5,10 @@
 use std::collections::BTreeMap;
 
 use csnap_proto::limits::{CONNECTIONS_MAX, HANDSHAKE_MS_MAX};
-use csnap_proto::message::merge::FOLLOWS_MERGES;
 use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::message::owner::Consent;
 use csnap_proto::message::policy::Actor;
-use csnap_proto::message::volume::{ASKS_UNMAPPED, Attach, LEAVES_NOTES, ToServer};
+use csnap_proto::message::volume::{Attach, CLIENT_RELEASE_MIN, ToServer};
 use csnap_proto::{
     Epoch, Frame, FreeBatchId, InstanceId, Name, RequestId, Secret, SessionId, Time, VolumeId,
 };
@@ -41,10 +40,7 @@ pub(super) struct Connection {
     pub(super) wants_obstacles: bool,
     /// `None` counts as withheld. Such a peer gets a refusal in place of the list of losses.
     pub(super) consent: Option<Consent>,
-
-    pub(super) asks_unmapped: bool,
-    /// The client would understand `AdoptsNotes`, and has not been sent that.
-    pub(super) awaits_notes: bool,
+    pub(super) is_of_last_release: bool,
     pub(super) heard: Time,
     /// The highest batch of freed locations that the client was told to forget.
     pub(super) told: FreeBatchId,
@@ -139,8 +135,7 @@ impl Access {
             wants_obstacles: false,
             consent: None,
 
-            asks_unmapped: false,
-            awaits_notes: false,
+            is_of_last_release: false,
             heard: turn.now(),
             told: FreeBatchId(0),
         };
@@ -160,9 +155,8 @@ impl Access {
         let Some(connection) = self.connections.get_mut(conn).filter(|_| !turn.is_draining()) else {
             return false;
         };
+        connection.is_of_last_release |= frame.term == CLIENT_RELEASE_MIN;
 
-        connection.asks_unmapped |= frame.term >= ASKS_UNMAPPED;
-        connection.awaits_notes |= frame.term >= LEAVES_NOTES;
         if frame.id == RequestId(0) {
             // Unnumbered requests would not count against the limit of unanswered ones.
             turn.disconnect(conn, Some(CloseReason::Unnumbered));
@@ -172,7 +166,7 @@ impl Access {
             // An operator and a lender read no data, and so name no release.
             (false, ToServer::Identify(identify))
                 if !matches!(identify.attach, Attach::Operator | Attach::Lender(_))
-                    && frame.term < FOLLOWS_MERGES =>
+                    && frame.term < CLIENT_RELEASE_MIN =>
             {
                 // A refusal would fail the guest's requests. Without one, the guest waits until its exporter is upgraded.
                 turn.disconnect(conn, Some(CloseReason::TooOld));

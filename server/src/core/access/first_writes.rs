@@ -19,7 +19,7 @@ impl Access {
         &mut self,
         turn: &mut Turn,
         volume: VolumeId,
-        writer: Option<Writer>,
+        writer: Writer,
         by: &Peer,
     ) -> Outcome<OwnerReply> {
         if turn.state().writer_of(volume).is_none_or(|writer| writer.instance != by.instance) {
@@ -29,9 +29,9 @@ impl Access {
             ));
         }
         match writer {
-            Some(Writer::Guest(id)) => self.on_guest_writes(turn, volume, id)?,
-            Some(Writer::Tool) => self.check_unowned(turn, volume)?,
-            Some(Writer::ForcedTool) | None => {}
+            Writer::Guest(id) => self.on_guest_writes(turn, volume, id)?,
+            Writer::Tool => self.check_unowned(turn, volume)?,
+            Writer::ForcedTool => {}
         }
         self.on_first_write(turn, volume, &by.node);
         Ok(OwnerReply::Disks(Vec::from_iter(self.owned_disk(turn, (volume, None), Some(&by.node)))))

@@ -255,10 +255,12 @@ impl Access {
             id,
             FromServer::IdentifyOk(IdentifyOk { geometry, epoch, all_unique, lease_ms, advice_follows }),
         );
-        if self.connections.get(conn).is_some_and(|connection| connection.asks_unmapped) {
+        if self.connections.get(conn).is_some_and(|connection| connection.is_of_last_release) {
             turn.send(conn, RequestId(0), FromServer::AnswersUnmapped);
+            if attached.writes().is_some() && turn.capabilities().keeps_notes() {
+                turn.send(conn, RequestId(0), FromServer::AdoptsNotes);
+            }
         }
-        self.offer_notes(turn, conn);
         let limit = attached.writes().map(|volume| turn.state().policies().limit(volume));
         if let Some(limit) = limit.filter(|limit| *limit != Limit::NONE) {
             turn.send(conn, RequestId(0), FromServer::Limit(limit));

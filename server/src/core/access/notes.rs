@@ -8,19 +8,14 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use csnap_proto::message::volume::FromServer;
-use csnap_proto::{Feature, InstanceId, Layer, RequestId};
+use csnap_proto::{InstanceId, Layer};
 
 use super::Access;
-use crate::core::{Canary, ConnId, TaskDone, TaskId, Turn};
+use crate::core::{Canary, TaskDone, TaskId, Turn};
 use crate::state::{Attached, Record, Session, Volume};
 
 /// The notes of some layers.
 pub type LayerNotes = Vec<(Layer, Vec<Range<u64>>)>;
-
-fn adopts_notes(turn: &Turn) -> bool {
-    turn.capabilities().keeps_notes() && turn.features().has(Feature::Notes)
-}
 
 /// The layers in which these processes may have left notes.
 pub(super) fn layers_noted_by(turn: &Turn, processes: &BTreeSet<InstanceId>) -> Vec<Layer> {
@@ -31,7 +26,8 @@ pub(super) fn layers_noted_by(turn: &Turn, processes: &BTreeSet<InstanceId>) -> 
         _ => None,
     };
     let sessions = turn.state().sessions().filter(|session| processes.contains(&session.instance));
-    sessions.filter(|_| adopts_notes(turn) && !turn.breaks(Canary::IgnoreNotes)).filter_map(layer).collect()
+    let adopts = turn.capabilities().keeps_notes() && !turn.breaks(Canary::IgnoreNotes);
+    sessions.filter(|_| adopts).filter_map(layer).collect()
 }
 
 /// Those of the notes that a fence has found whose layer is still written by one of its processes.
@@ -46,16 +42,6 @@ pub(super) fn records_of(turn: &Turn, adoptable: &LayerNotes) -> Vec<Record> {
 }
 
 impl Access {
-    /// Tells a writer once that it may rely on notes. The pool may gain the feature while the writer is connected.
-    pub(super) fn offer_notes(&mut self, turn: &mut Turn, conn: ConnId) {
-        let is_writer = self.writes_to(conn).is_some();
-        if let Some(connection) = self.connections.get_mut(conn).filter(|_| is_writer && adopts_notes(turn))
-            && std::mem::take(&mut connection.awaits_notes)
-        {
-            turn.send(conn, RequestId(0), FromServer::AdoptsNotes);
-        }
-    }
-
     /// Touches the pages of the map that the end of a fence's task will need.
     pub(crate) fn rehearse_fenced(&self, turn: &Turn, task: TaskId, done: &TaskDone) {
         if let TaskDone::Fenced(found) = done {

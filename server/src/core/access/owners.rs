@@ -9,7 +9,7 @@ use std::ops::Bound;
 use csnap_proto::message::label::ObjectId;
 use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
 use csnap_proto::message::owner::{
-    Access as AccessMode, GUESTS_MAX, Obstacle, OwnedDisk, Owner, OwnerReply, OwnerRequest, Ownership,
+    Access as AccessMode, GUESTS_MAX, Obstacle, OwnedDisk, Owner, OwnerReply, OwnerRequest, Ownership, Writer,
 };
 use csnap_proto::message::policy::Actor;
 use csnap_proto::message::volume::{Attach, Identify};
@@ -49,9 +49,11 @@ impl Access {
                 self.release_owner(turn, disk, owner, lost_writes, peer);
                 return Ok(OperatorReply::Done);
             }
-            OwnerRequest::FirstWrite(volume) => self.on_write_announced(turn, volume, None, peer)?,
+            OwnerRequest::FirstWrite(volume) => {
+                self.on_write_announced(turn, volume, Writer::ForcedTool, peer)?
+            }
             OwnerRequest::FirstWriteBy(volume, writer) => {
-                self.on_write_announced(turn, volume, Some(writer), peer)?
+                self.on_write_announced(turn, volume, writer, peer)?
             }
             OwnerRequest::Consent(consent) => {
                 self.connections.get_mut(conn).expect("it has just asked").consent = Some(consent);

@@ -95,7 +95,6 @@ impl Access {
         };
         let epoch = epoch.unwrap_or(Epoch(0));
         turn.send(conn, id, FromServer::Renewed { forget, all_unique, epoch });
-        self.offer_notes(turn, conn);
     }
 
     /// Ends a session. The caller knows that none of its I/O is in flight, or that its node is fenced.

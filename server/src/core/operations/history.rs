@@ -4,7 +4,7 @@
 use csnap_proto::message::label::RESERVED;
 use csnap_proto::message::mirror::{Change, MirrorRequest};
 use csnap_proto::message::operate::{Fenced, OperatorRequest, Source};
-use csnap_proto::message::policy::{Actor, PolicyRequest, Scope};
+use csnap_proto::message::policy::{Actor, DEFAULT_OWNER, PolicyRequest, Scope};
 
 use super::Operations;
 use crate::core::turn::{RequestKey, Turn};
@@ -42,9 +42,9 @@ fn describe(turn: &Turn, request: &OperatorRequest) -> Option<(&'static str, Vec
             return Some(("snapshot create", texts(targets)));
         }
         R::SnapshotsDelete { targets, .. } => return Some(("snapshot delete", texts(targets))),
-        R::Policy(
-            P::ScheduleSet { volumes, .. } | P::ScheduleSetWith { scope: Scope::Volumes(volumes), .. },
-        ) => return Some(("schedule set", texts(volumes))),
+        R::Policy(P::ScheduleSetWith { scope: Scope::Volumes(volumes), .. }) => {
+            return Some(("schedule set", texts(volumes)));
+        }
         // A hidden volume appears when it is published, and a writable view never.
         R::VolumeCreate { source: Source::Import | Source::ImportThin | Source::Scratch { .. }, .. } => {
             return None;
@@ -111,7 +111,9 @@ fn describe(turn: &Turn, request: &OperatorRequest) -> Option<(&'static str, Vec
                 (None, true) => "volume hold",
                 (None, false) => "volume release",
             };
-            (action, format!("{target} --owner {owner}"))
+            let flag =
+                if owner.as_str() == DEFAULT_OWNER { String::new() } else { format!(" --owner {owner}") };
+            (action, format!("{target}{flag}"))
         }
         R::Policy(P::Trash { volume, .. }) => ("volume delete", volume.to_string()),
         R::Policy(P::DeleteKeepingSnapshots(name)) => ("volume delete", format!("{name} --keep-snapshots")),

@@ -67,7 +67,7 @@ enum Awaited {
     CreateVolume { key: RequestKey, volume: NewVolume },
     AdoptVolume { key: RequestKey, volume: NewVolume },
     Readopt { key: RequestKey, volume: VolumeId },
-    Upgrade { key: RequestKey, features: Features },
+    Upgrade { key: RequestKey },
     Status { key: RequestKey },
     Probe { key: RequestKey },
 }
@@ -100,12 +100,9 @@ impl Operations {
                 let result = self.finish_readopt(lower, volume, done);
                 lower.turn.answer(key, result);
             }
-            Awaited::Upgrade { key, features } => match done {
+            Awaited::Upgrade { key } => match done {
                 TaskDone::Failed(refusal) => lower.turn.answer(key, Err(refusal)),
-                _ => {
-                    lower.turn.add_features(features);
-                    lower.turn.answer(key, Ok(OperatorReply::Done));
-                }
+                _ => lower.turn.answer(key, Ok(OperatorReply::Done)),
             },
         }
     }
@@ -115,7 +112,7 @@ impl Operations {
             let reason = format!("the server on node {} is too old; upgrade csnap there", turn.config().node);
             return turn.answer(key, Err(Refusal::new(RefusalKind::Invalid, reason)));
         }
-        self.await_task(turn, Awaited::Upgrade { key, features: wanted }, Task::EnableFeatures(wanted));
+        self.await_task(turn, Awaited::Upgrade { key }, Task::EnableFeatures(wanted));
     }
 
     pub(super) fn check_invariants(&self) {

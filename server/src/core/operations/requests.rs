@@ -80,7 +80,7 @@ impl Operations {
         let key = RequestKey { session: peer.session, sequence };
         let (request, labels) = match request {
             OperatorRequest::Policy(PolicyRequest::CreateLabelled(creation, labels)) => {
-                (creation.into_plain(), Some(labels))
+                (creation.into_plain(), Some(labels).filter(|labels| !labels.is_empty()))
             }
             request => (request, None),
         };

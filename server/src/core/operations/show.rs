@@ -35,10 +35,6 @@ impl Operations {
                 .any_snapshot_id(target)
                 .map(|(v, e)| OperatorReply::Snapshot(self.snapshot_info(lower, v, e))),
             R::Diff { from, to, after } => diff(turn, from, to, *after),
-            R::Mapped { volume, after } => match turn.state().mapped(*volume, *after) {
-                Some((ranges, next)) => Ok(OperatorReply::Mapped(ranges, next)),
-                None => Err(Refusal::new(RefusalKind::NotFound, "the volume no longer exists")),
-            },
             R::MergeBacklog { from } => Ok(space.merge_backlog(turn, access, *from)),
             R::SnapshotsWeigh { targets } => self.weigh(lower, targets),
             R::SpaceHeldFrom { name, from, with } => {

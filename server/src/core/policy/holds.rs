@@ -1,10 +1,10 @@
-//! Holds, which protect volumes and snapshots from every kind of deletion. A snapshot's hold without an owner is stored as one
+//! Holds, which protect volumes and snapshots from every kind of deletion. The default owner's hold on a snapshot is stored as one
 //! of its marks.
 
 use std::ops::Bound;
 
 use csnap_proto::message::operate::{Refusal, RefusalKind};
-use csnap_proto::message::policy::{Held, Marks, OWNERS_MAX};
+use csnap_proto::message::policy::{DEFAULT_OWNER, Held, Marks, OWNERS_MAX};
 use csnap_proto::{Epoch, Name, Target, VolumeId};
 
 use super::Policy;
@@ -12,12 +12,6 @@ use crate::core::{Outcome, Turn};
 use crate::state::{PolicyRecord, Record};
 
 impl Policy {
-    pub(super) fn hold(&self, turn: &mut Turn, target: &Target, is_held: bool) -> Outcome<()> {
-        let (volume, epoch) = holdable_snapshot(turn, target)?;
-        self.mark(turn, volume, epoch, |marks| Marks { is_held, ..marks });
-        Ok(())
-    }
-
     pub(super) fn hold_as(
         &self,
         turn: &mut Turn,
@@ -30,7 +24,13 @@ impl Policy {
             None => (self.settable_volume(turn, &target.volume)?, None),
         };
         let mut owners = turn.state().policies().holds().get(&(volume, epoch)).cloned().unwrap_or_default();
-        let is_changed = if is_held { owners.insert(owner) } else { owners.remove(&owner) };
+        let marked = epoch.filter(|_| owner.as_str() == DEFAULT_OWNER);
+        if let Some(epoch) = marked {
+            self.mark(turn, volume, epoch, |marks| Marks { is_held, ..marks });
+        }
+        // A server of 0.5 may have stored the default owner like any other.
+        let is_changed =
+            if is_held && marked.is_none() { owners.insert(owner) } else { owners.remove(&owner) };
         if owners.len() > OWNERS_MAX {
             return Err(Refusal::new(
                 RefusalKind::Invalid,

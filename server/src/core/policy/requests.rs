@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
 use csnap_proto::message::policy::{
-    Limit, Marked, Marks, PolicyReply, PolicyRequest, ScheduleOptions, Scope, Usage,
+    DEFAULT_OWNER, Limit, Marked, Marks, PolicyReply, PolicyRequest, Scope, Usage,
 };
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{Epoch, Name, RequestId, VolumeId};
@@ -25,9 +25,6 @@ impl Policy {
     ) -> Outcome {
         match request {
             PolicyRequest::Introduce { user } => lower.access.set_user(key.session, user),
-            PolicyRequest::ScheduleSet { volumes, rule } => {
-                self.set_schedule(&mut lower.turn, &volumes, rule, ScheduleOptions::default())?
-            }
             PolicyRequest::ScheduleSetWith { scope, rule, options } => {
                 retention::check(&options)?;
                 match scope {
@@ -89,7 +86,10 @@ impl Policy {
                 )));
             }
             PolicyRequest::ScheduleRemove { volume } => self.remove_schedule(&mut lower.turn, &volume)?,
-            PolicyRequest::Hold { target, is_held } => self.hold(&mut lower.turn, &target, is_held)?,
+            PolicyRequest::Hold { target, is_held } => {
+                let owner = Name::new(DEFAULT_OWNER).expect("letters are a name");
+                self.hold_as(&mut lower.turn, &target, owner, is_held)?
+            }
             PolicyRequest::Verified { volume, epoch, is_damaged } => {
                 if lower.turn.state().snapshot(volume, epoch).is_some()
                     && !lower.turn.state().is_doomed(volume, epoch)
@@ -119,10 +119,6 @@ impl Policy {
         let Lower { turn, space, .. } = lower;
         let policies = turn.state().policies();
         Some(match *request {
-            PolicyRequest::ScheduleList { after } => {
-                let rest = self.schedules_after(turn, after, active_volumes);
-                PolicyReply::Schedules(page_of(rest.map(|(info, _)| info)))
-            }
             PolicyRequest::ScheduleListWith { after } => {
                 PolicyReply::SchedulesWith(page_of(self.schedules_after(turn, after, active_volumes)))
             }

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use csnap_proto::message::merge::{Merge, Stall};
-use csnap_proto::message::operate::{BirthCursor, OperatorRequest};
+use csnap_proto::message::operate::OperatorRequest;
 use csnap_proto::{Epoch, Layer, Time, VolumeId};
 
 use super::Space;
@@ -135,12 +135,9 @@ impl Space {
 
     /// Keeps merges from restarting a client's [`Walk`] again and again.
     pub(crate) fn pause_merges_for(&mut self, turn: &Turn, request: &OperatorRequest) {
-        let (volume, after): (_, Option<BirthCursor>) = match request {
-            OperatorRequest::Diff { to, after, .. } => (turn.state().volume_by_name(&to.volume), *after),
-            OperatorRequest::Mapped { volume, after } => (turn.state().volume(*volume), *after),
-            _ => return,
-        };
-        if let Some(volume) = volume.filter(|volume| Walk::resume(volume, after).restarts > 0) {
+        let OperatorRequest::Diff { to, after, .. } = request else { return };
+        let volume = turn.state().volume_by_name(&to.volume);
+        if let Some(volume) = volume.filter(|volume| Walk::resume(volume, *after).restarts > 0) {
             self.merging.queue.delay(volume.id, turn.now().after(WALK_PAUSE));
         }
     }

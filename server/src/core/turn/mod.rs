@@ -22,8 +22,7 @@ use csnap_proto::message::operate::{Refusal, RefusalKind};
 use csnap_proto::message::policy::{Actor, Event, OBJECT_BYTES_MAX};
 use csnap_proto::message::volume::FromServer;
 use csnap_proto::{
-    ChunkRange, Epoch, Features, Frame, RequestId, Sequence, SessionId, StoreExtent, Term, Time, VolumeId,
-    WallMillis,
+    ChunkRange, Epoch, Frame, RequestId, Sequence, SessionId, StoreExtent, Term, Time, VolumeId, WallMillis,
 };
 use csnap_storage::Capabilities;
 
@@ -68,7 +67,6 @@ pub(super) struct Turn {
     term: Term,
     config: Config,
     capabilities: Capabilities,
-    features: Features,
 
     began: Time,
     now: Time,
@@ -91,7 +89,6 @@ impl Turn {
             term,
             config,
             capabilities: Capabilities::ALL,
-            features: Features::BASELINE,
 
             began: now,
             now,
@@ -124,14 +121,6 @@ impl Turn {
 
     pub(super) fn capabilities(&self) -> Capabilities {
         self.capabilities
-    }
-
-    pub(super) fn add_features(&mut self, features: Features) {
-        self.features = self.features.with(features);
-    }
-
-    pub(super) fn features(&self) -> Features {
-        self.features
     }
 
     pub(super) fn set_capabilities(&mut self, capabilities: Capabilities) {

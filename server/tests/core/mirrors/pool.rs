@@ -7,10 +7,7 @@ use csnap_mirror::core::Site;
 use csnap_proto::message::mirror::{Change, MirrorReply, MirrorRequest};
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest};
 use csnap_proto::message::volume::{Attach, FromServer, Identify, Place, ToServer};
-use csnap_proto::{
-    Epoch, Feature, Features, InstanceId, Layer, Name, PoolId, RequestToken, Secret, SessionId, Term,
-    VolumeId,
-};
+use csnap_proto::{Epoch, InstanceId, Layer, Name, PoolId, RequestToken, Secret, SessionId, Term, VolumeId};
 use csnap_server::core::canary::Broken;
 use csnap_server::core::{Config, ConnId};
 use csnap_server::state::State;
@@ -63,7 +60,6 @@ impl Pool {
         let (config, state) =
             (Config { broken: self.broken, ..Config::of(name("n1")) }, self.state().clone());
         self.desk = Desk::at(self.desk.wall, config, Term(state.term().0 + 1), state);
-        self.desk.core.add_features(Features::NONE.with(Feature::Mirrors));
     }
 
     pub(super) fn pass(&mut self, time: Duration) {
@@ -105,7 +101,7 @@ impl Pool {
         self.connections.get(&process.0).ok_or(Stopped)?;
         self.last_number += 1;
         let answer = self.desk.operate(process.0, self.last_number, request.clone());
-        if request.is_mutating() && std::env::var_os("CSNAP_MIRROR_TRACE").is_some() {
+        if request.is_mutating() && std::env::var_os("CSNAP_TRACE").is_some() {
             println!("site {}: {request:?}: {answer:.80?}", self.state().pool().0[0]);
         }
         let FromServer::Operated(reply) = answer else { return Err(Stopped) };

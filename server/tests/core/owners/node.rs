@@ -7,7 +7,7 @@ use csnap_proto::binding::Parting;
 use csnap_proto::message::operate::{Fenced, OperatorReply, OperatorRequest, RefusalKind};
 use csnap_proto::message::owner::{Access, Consumer, OwnerReply, OwnerRequest};
 use csnap_proto::message::volume::{Identify, ToServer};
-use csnap_proto::{Epoch, Features, FreeBatchId, InstanceId, Name, VolumeId};
+use csnap_proto::{Epoch, FreeBatchId, InstanceId, Name, VolumeId};
 use csnap_server::core::{ConnId, Input};
 
 use super::world::World;
@@ -319,7 +319,6 @@ impl World {
             let (instance, now) = (InstanceId(self.unique()), self.exporter_time());
             let Node { name, exporter, table, files, .. } = &mut self.nodes[node];
             (*exporter, *table) = (Some(instance), GuestTable::new(name.clone(), instance));
-            table.add_features(Features::STANDARD);
             table.load(files.values().cloned(), now);
             #[cfg(feature = "canary")]
             self.flaws.exporter.into_iter().for_each(|flaw| table.break_rule(flaw));

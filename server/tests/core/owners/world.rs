@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal, RefusalKind, Source};
 use csnap_proto::message::owner::{Access, Consent, Owner, OwnerReply, OwnerRequest, Ownership};
-use csnap_proto::message::policy::{PolicyRequest, Rule};
+use csnap_proto::message::policy::{PolicyRequest, Rule, ScheduleOptions, Scope};
 use csnap_proto::message::volume::{Attach, FromServer, Identify, ToServer};
 use csnap_proto::{
     Frame, Generation, InstanceId, Name, PoolId, RequestId, RequestToken, Secret, Sequence, SessionId, Term,
@@ -148,8 +148,9 @@ impl World {
             let (target, token) = (target(&format!("{volume}@first")), RequestToken(self.unique()));
             self.operate(OperatorRequest::SnapshotCreate { target, token }).expect("nobody has it");
             let rule = Rule { every_ms: 20_000, keep: 1, keep_daily: 0, keep_weekly: 0, keep_monthly: 0 };
-            self.operate(OperatorRequest::Policy(PolicyRequest::ScheduleSet {
-                volumes: vec![name(volume)],
+            self.operate(OperatorRequest::Policy(PolicyRequest::ScheduleSetWith {
+                scope: Scope::Volumes(vec![name(volume)]),
+                options: ScheduleOptions::default(),
                 rule,
             }))
             .expect("it exists");

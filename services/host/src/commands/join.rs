@@ -31,8 +31,8 @@ struct Keys {
     token: String,
     node: String,
     operator: String,
-    /// For a host that takes the place of a member with a lockd. An earlier release saved none.
-    lockd: Option<String>,
+    /// For a host that takes the place of a member with a lockd.
+    lockd: String,
 }
 
 /// Returns the host's name, its directories, and what it runs, in words.
@@ -48,7 +48,7 @@ pub async fn run(token_file: &Path, root: Option<&Path>) -> anyhow::Result<(Name
     let is_repeated = saved.is_some();
     let keys = saved
         .map_or_else(
-            || Ok(Keys { token: hash, node: new_key()?, operator: new_key()?, lockd: Some(new_key()?) }),
+            || Ok(Keys { token: hash, node: new_key()?, operator: new_key()?, lockd: new_key()? }),
             Ok,
         )
         .map_err(|why: String| anyhow::anyhow!(why))?;
@@ -168,7 +168,7 @@ async fn redeem(token: &Token, keys: &Keys, is_trial: bool) -> anyhow::Result<Re
         secret: token.secret,
         node_key: public(&keys.node)?,
         operator_key: public(&keys.operator)?,
-        lockd_key: keys.lockd.as_deref().map(public).transpose()?,
+        lockd_key: Some(public(&keys.lockd)?),
         is_trial,
     };
     let client = Client::Anonymous(Roots::of(&token.roots).map_err(anyhow::Error::msg)?);
@@ -190,7 +190,7 @@ fn bundle(record: &Record, node: &Name, keys: Keys) -> anyhow::Result<Bundle> {
         ca: record.ca.clone(),
         node: credentials(Role::Node, keys.node)?,
         operator: credentials(Role::Operator, keys.operator)?,
-        lockd: keys.lockd.and_then(|key| credentials(Role::Lockd, key).ok()),
+        lockd: credentials(Role::Lockd, keys.lockd).ok(),
     })
 }
 

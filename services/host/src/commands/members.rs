@@ -40,9 +40,6 @@ pub async fn token(dir: &Path, host: Host, seconds: i64, is_witness: bool) -> an
         }))
         .await?;
     let Overview { record, .. } = local.ask_authority(&Request::Overview).await?;
-    if is_witness && !record.invited_witnesses.contains(&host.name) {
-        fail!(Invalid, "{} runs an older release; install this one on every host first", record.authority);
-    }
     if record.members.contains_key(&host.name) {
         notice(format_args!(
             "{} is a member, and the join fences it; use the token only if its former system is erased or powered off",

@@ -116,7 +116,7 @@ async fn share(local: &Local, state: Notifications) -> anyhow::Result<()> {
     local.ask_own::<Notifications>(&request).await?;
     let tell = async |host: &Host| {
         if local.client.ask::<Notifications>(host, &request).await.is_err() {
-            notice(format_args!("{} is down or of an older release, and gets the change later", host.name));
+            notice(format_args!("{} is down, and gets the change later", host.name));
         }
     };
     join_all(hosts.iter().filter(|host| host.name != local.node).map(tell)).await;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use csnap::{Cluster, Status};
 use csnap_admin::stores::{Survey, is_overfilled};
-use csnap_admin::{PoolName, fail};
+use csnap_admin::{PoolName, agents, fail, pool};
 use csnap_proto::Name;
 use csnap_store::message::Role;
 use tokio::time::{Instant, sleep};
@@ -75,6 +75,10 @@ pub async fn run(
     };
     let (release, mut outdated, mut statuses) =
         within(WHOLE_AT_FIRST, async || look(None).await).await.context("nothing was restarted")?;
+    for pool in Cluster::new(dir).pools() {
+        let unready = || format!("nothing was restarted: pool {}", pool.own_pool());
+        Box::pin(require_baseline(&pool)).await.with_context(unready)?;
+    }
     while let Some(process) = outdated {
         let name = format!("the {} of {}", process.daemon(), process.node);
         ensure!(
@@ -88,6 +92,13 @@ pub async fn run(
         restarted.push(process);
     }
     Ok(release)
+}
+
+/// New servers would refuse the exporters of a release before 0.5, and their guests would wait.
+async fn require_baseline(cluster: &Cluster) -> anyhow::Result<()> {
+    let (agent, _) = agents::any(cluster.dir()).await?;
+    let features = pool::open(&pool::path_of(&agent).await?).await?.toml.features;
+    features.require_baseline().or_else(|why| fail!(Invalid, "{why}"))
 }
 
 async fn within<T>(time: Duration, attempt: impl AsyncFn() -> anyhow::Result<T>) -> anyhow::Result<T> {

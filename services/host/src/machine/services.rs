@@ -211,8 +211,7 @@ impl Manager {
         if kind != "agent" {
             return self.stop(daemon).await;
         }
-        // A host of an earlier release may lack the unit.
-        let _ = self.stop(&daemon_of("devices", pool)).await;
+        self.stop(&daemon_of("devices", pool)).await?;
         self.kill_node(pool).await
     }
 

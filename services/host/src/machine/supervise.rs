@@ -64,7 +64,7 @@ async fn request_restart(layout: &Installed, daemon: &str) -> anyhow::Result<()>
         if Instant::now() > until {
             fail!(
                 Unavailable,
-                "cannot restart the {daemon}: neither systemd nor csnap cluster supervise runs it; restart a supervisor of an older release"
+                "cannot restart the {daemon}: neither systemd nor csnap cluster supervise runs it"
             );
         }
         sleep(LOOK_EVERY / 4).await;

@@ -429,7 +429,6 @@ impl ExporterProc {
         match output {
             // Nobody has volumes in turn here.
             Output::Wanted | Output::Limit(_) => {}
-            Output::UseBatches => attachment.files.use_batches(),
             Output::PlacesForgotten => attachment.files.close_unwritten(),
             Output::Grown { size_bytes } => {
                 sim.tally.reached("a volume grew under its guest");

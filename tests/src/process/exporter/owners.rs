@@ -13,7 +13,7 @@ use csnap_proto::binding::Parting;
 use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal, RefusalKind};
 use csnap_proto::message::owner::{Access, Consumer, OwnerReply, OwnerRequest};
 use csnap_proto::message::volume::Attach as Wanted;
-use csnap_proto::{Features, GuestId, InstanceId, VolumeId};
+use csnap_proto::{GuestId, InstanceId, VolumeId};
 
 use super::{Attach, ExporterProc, Stage};
 use crate::process::operator::{Answer, OperatorProc};
@@ -52,8 +52,7 @@ enum Purpose {
 
 impl Owners {
     pub(super) fn start(sim: &mut Sim, id: ProcId, host: HostId, instance: InstanceId) -> Self {
-        let mut table = GuestTable::new(node_name(host), instance);
-        table.add_features(Features::STANDARD);
+        let table = GuestTable::new(node_name(host), instance);
         sim.tell(RENEW_EVERY, id, Event::Timer(RENEW));
         let operator = OperatorProc::inside(sim, id, host, instance, RENEW + 1);
         Self { table, operator, asked: VecDeque::new(), guests: BTreeMap::new() }

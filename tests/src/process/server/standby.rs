@@ -92,7 +92,6 @@ impl ServerProc {
         };
         let wall = WallMillis(sim.now() / 1000);
         let mut core = ServerCore::new(term, config, state, sim.clock(self.host), wall);
-        core.add_features(sim.plan.pool.features);
         if sim.plan.merges {
             core.enable_merging();
         }

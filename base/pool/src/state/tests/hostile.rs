@@ -278,16 +278,10 @@ fn an_index_that_does_not_fit_is_made_anew_and_space_that_is_kept_and_not_taken_
     }
 }
 
-/// What servers wrote once. To make such a file again, under another name: `CSNAP_WRITE_CHECKPOINTS=DIR`.
+/// What servers wrote once. Each file holds the pieces of [`small`] in one form.
 #[test]
 fn checkpoints_of_every_form_that_was_ever_written_are_read() {
     let now = small();
-    if let Some(dir) = std::env::var_os("CSNAP_WRITE_CHECKPOINTS") {
-        for form in [Form::Entries, Form::Leaves] {
-            let path = std::path::Path::new(&dir).join(format!("checkpoint-{}", form as u32));
-            std::fs::write(path, now.state.pieces(form).collect::<Vec<_>>().concat()).expect("a file");
-        }
-    }
     for written in [&include_bytes!("checkpoint-1")[..], &include_bytes!("checkpoint-2")[..]] {
         let state = load(&[written.to_vec()]).expect("it is read");
         assert_eq!((state.check(), state.digest()), (Ok(()), now.state.digest()));

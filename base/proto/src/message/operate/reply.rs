@@ -259,8 +259,8 @@ pub enum OperatorReply {
     Policy(PolicyReply),
     /// Answer to an [`OperatorRequest::Owner`].
     Owner(OwnerReply),
-    /// Answer to an [`OperatorRequest::Mapped`]: ranges in any order, and where to continue.
-    Mapped(Vec<ChunkRange>, Option<BirthCursor>),
+    /// Keeps the number of a reply that no supported release sends.
+    RetiredMapped(crate::message::Never),
     /// Answer to an [`OperatorRequest::MergeBacklog`], and where to continue.
     MergeBacklog(Vec<crate::message::merge::Backlog>, Option<crate::Layer>),
     /// Nothing was done, because the volume was written since the snapshot.

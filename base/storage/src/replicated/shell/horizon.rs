@@ -38,7 +38,6 @@ impl Horizon {
         self.0.lock().era
     }
 
-    /// A leader of an older release names no position.
     pub(super) fn on_leader_answer(&self, id: u64, position: Option<Position>) {
         let mut seen = self.0.lock();
         seen.stale_through.take_if(|last_id| *last_id < id);

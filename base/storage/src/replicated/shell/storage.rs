@@ -27,7 +27,6 @@ use crate::{
 pub struct ReplicatedStorage {
     session: Arc<Session>,
     horizon: Arc<Horizon>,
-    uses_batches: Arc<AtomicBool>,
 }
 
 /// An open file of a [`ReplicatedStorage`].
@@ -62,7 +61,7 @@ impl ReplicatedStorage {
     /// The storage of a session whose [`Link`](super::Link) the caller drives.
     #[must_use]
     pub fn of(session: Arc<Session>) -> Self {
-        Self { session, horizon: Arc::default(), uses_batches: Arc::default() }
+        Self { session, horizon: Arc::default() }
     }
 
     /// The group of stores that last answered this storage. A recovery begins a new group.
@@ -133,10 +132,9 @@ impl ReplicatedStorage {
     /// Returns whether every piece has its note; otherwise none keeps it. No piece is still in flight when a failure is reported.
     async fn write_pieces(&self, file: &Handle, offset: u64, data: &Bytes, is_noted: bool) -> Result<bool> {
         let is_urgent = crate::is_urgent(&file.path);
-        let is_batched = !is_urgent && self.uses_batches.load(Ordering::Relaxed);
         let write = |piece: Range<usize>| {
             let (offset, data) = (offset.saturating_add(piece.start as u64), data.slice(piece));
-            if is_batched {
+            if !is_urgent {
                 let len = u32::try_from(data.len()).expect("a piece is short");
                 Either::Left(self.session.write(
                     Row { file: file.id, offset, len, is_noted },
@@ -151,7 +149,7 @@ impl ReplicatedStorage {
             }
         };
         let outcomes = join_all(pieces(data.len()).map(write)).await;
-        let is_done = |outcome: &Outcome| is_batched && *outcome == Ok(Answer::Done);
+        let is_done = |outcome: &Outcome| !is_urgent && *outcome == Ok(Answer::Done);
         let are_all_done = outcomes.iter().all(is_done);
         if is_noted && !are_all_done {
             let noted = pieces(data.len()).zip(&outcomes).filter(|(_, outcome)| is_done(outcome));
@@ -450,10 +448,6 @@ impl Storage for ReplicatedStorage {
 }
 
 impl VolumeStorage for ReplicatedStorage {
-    fn use_batches(&self) {
-        self.uses_batches.store(true, Ordering::Relaxed);
-    }
-
     async fn write_noted(&self, file: &ReplicatedFile, offset: u64, data: Bytes) -> Result<bool> {
         self.write_pieces(writable(file, "write")?, offset, &data, true).await
     }

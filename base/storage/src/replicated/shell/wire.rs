@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use super::frame::{self, BODY_BYTES_MAX, Decoder, FrameError, Frames, VERSION_NEWEST, VERSION_OLDEST};
+use super::frame::{self, BODY_BYTES_MAX, Decoder, FrameError, Frames, PROTOCOL};
 use super::lent::{Borrower, Lender, SharedBoard};
 use super::protocol::{Hello, Party, VERSION, Welcome};
 
@@ -32,16 +32,16 @@ const GREETING_BYTES_MAX: usize = 1024;
 /// A store gives up a connection to another whose data stays unacknowledged for this long. It may still hear that store by another path.
 const PEER_TIMEOUT_MS: u32 = 2000;
 
-async fn greet(stream: &mut WriteHalf, message: &impl Serialize, version: u8) -> io::Result<()> {
-    stream.write_all(&frame::greeting(message, version)).await?;
+async fn greet(stream: &mut WriteHalf, message: &impl Serialize) -> io::Result<()> {
+    stream.write_all(&frame::greeting(message, PROTOCOL)).await?;
     stream.flush().await
 }
 
 /// Refuses a peer whose newest protocol is too old. Both sides show the text.
 fn check_version(version: u8) -> Welcome {
-    if version < VERSION_OLDEST {
+    if version < PROTOCOL {
         return Err(format!(
-            "store protocol {version} is no longer supported; upgrade every host to csnap 0.4 first"
+            "store protocol {version} is no longer supported; upgrade every host to csnap 0.5 first"
         ));
     }
     Ok(())
@@ -52,15 +52,13 @@ pub struct Writer {
     stream: WriteHalf,
     unsent: VecDeque<Bytes>,
     unsent_bytes: usize,
-    /// The newest version that both sides speak.
-    pub version: u8,
     /// Of a store, towards a client that can read its files.
     pub lender: Option<Lender>,
 }
 
 impl Writer {
-    fn new(stream: WriteHalf, version: u8) -> Self {
-        Self { stream, unsent: VecDeque::new(), unsent_bytes: 0, version, lender: None }
+    fn new(stream: WriteHalf) -> Self {
+        Self { stream, unsent: VecDeque::new(), unsent_bytes: 0, lender: None }
     }
 
     pub(super) fn queue(&mut self, frames: Frames) {
@@ -194,15 +192,13 @@ pub async fn accept(
     let (mut reader, stream) = Reader::of(stream);
     let (hello, version): (Hello, _) = reader.until(|decoder| decoder.greeting(GREETING_BYTES_MAX)).await?;
     let welcome = judge(hello).and_then(|()| check_version(version));
-    let mut writer = Writer::new(stream, version.clamp(VERSION_OLDEST, VERSION_NEWEST));
-    let _ = greet(&mut writer.stream, &welcome, writer.version).await;
+    let mut writer = Writer::new(stream);
+    let _ = greet(&mut writer.stream, &welcome).await;
     if welcome.is_ok() && matches!(hello.party, Party::LocalClient(_)) {
         let rendezvous = Rendezvous::new()?;
         writer.send(&rendezvous.ticket).await?;
         let socket = rendezvous.accept().await?;
-        if writer.version > VERSION_OLDEST {
-            writer.lender = Some(Lender::offer(&socket, board)?);
-        }
+        writer.lender = Some(Lender::offer(&socket, board)?);
         switch_to(socket, &mut reader, &mut writer);
     }
     Ok(welcome.map(|()| (hello.party, reader, writer)))
@@ -242,17 +238,15 @@ pub async fn connect(
         },
     };
     let (mut reader, mut stream) = Reader::of(stream);
-    greet(&mut stream, &Hello { version: VERSION, party }, VERSION_NEWEST).await?;
+    greet(&mut stream, &Hello { version: VERSION, party }).await?;
     let (welcome, version): (Welcome, _) =
         reader.until(|decoder| decoder.greeting(GREETING_BYTES_MAX)).await?;
     welcome.and_then(|()| check_version(version)).map_err(Unreached::Refused)?;
-    let mut writer = Writer::new(stream, version.min(VERSION_NEWEST));
+    let mut writer = Writer::new(stream);
     if matches!(party, Party::LocalClient(_)) {
         let (ticket, _): (Ticket, _) = reader.next(GREETING_BYTES_MAX).await?;
         let socket = ticket.connect().await?;
-        if writer.version > VERSION_OLDEST {
-            reader.borrower = Some(Borrower::accept(&socket).await?);
-        }
+        reader.borrower = Some(Borrower::accept(&socket).await?);
         switch_to(socket, &mut reader, &mut writer);
     }
     Ok((reader, writer))
@@ -275,8 +269,8 @@ mod tests {
             .unwrap()
             .err()
             .unwrap();
-        assert!(why.ends_with("upgrade every host to csnap 0.4 first"), "{why}");
+        assert!(why.ends_with("upgrade every host to csnap 0.5 first"), "{why}");
         let told = reader.until(|decoder| decoder.greeting::<Welcome>(GREETING_BYTES_MAX)).await.unwrap();
-        assert_eq!(told, (Err(why), VERSION_OLDEST));
+        assert_eq!(told, (Err(why), PROTOCOL));
     }
 }

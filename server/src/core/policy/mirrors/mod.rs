@@ -19,7 +19,7 @@ use csnap_proto::message::mirror::{
     VOLUMES_MAX,
 };
 use csnap_proto::message::operate::{OperatorReply, Refusal, RefusalKind};
-use csnap_proto::{Epoch, Feature, Name, RequestToken, Target, VolumeId};
+use csnap_proto::{Epoch, Name, RequestToken, Target, VolumeId};
 use wildmatch::WildMatch;
 
 use super::{Policy, is_transit};
@@ -140,12 +140,7 @@ impl<'a> View<'a> {
 
     fn set(self, name: &'a Name, replaces: Option<u64>, mirror: Option<&Mirror>) -> Outcome<Vec<Record>> {
         let mirrors = self.turn.state().policies().mirrors();
-        if !self.turn.features().has(Feature::Mirrors) {
-            return Err(Refusal::new(
-                RefusalKind::Invalid,
-                "this pool has no mirrors yet; run csnap pool upgrade",
-            ));
-        } else if mirrors.get(name).map(|it| it.version) != replaces {
+        if mirrors.get(name).map(|it| it.version) != replaces {
             return Err(Refusal::new(
                 RefusalKind::Busy,
                 format!("the mirror {name} has just changed; try again"),
