@@ -1,4 +1,7 @@
-//! A running `csnap up` in a temporary directory.
+//! Launches clusters: a `csnap up` in a temporary directory, or single daemons.
+//!
+//! A cluster has thin volumes on a replicated pool, unless its test asks for [a directory](Cluster::in_directory) or for
+//! [in-place volumes](Cluster::in_place). `CSNAP_POOL` and `CSNAP_LAYOUT` change these defaults for a whole run.
 
 use std::fs::TryLockError;
 use std::io::Read as _;
@@ -27,14 +30,36 @@ if libc.prctl(38, 1, 0, 0, 0) or libc.prctl(22, 2, program, 0, 0):
 os.execv(sys.argv[1], sys.argv[1:])
 "#;
 
-/// In a pool in a directory, the volumes that a test creates without a layout are in-place, or thin with `CSNAP_LAYOUT=thin`.
-fn are_thin() -> bool {
-    std::env::var("CSNAP_LAYOUT").is_ok_and(|layout| layout == "thin")
+/// The kind of a cluster's pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Pool {
+    /// One replica on each node, as most users run it.
+    Replicated,
+    /// A directory that is made as for several hosts, so that all I/O is direct.
+    Shared,
+    /// A directory that only one host uses.
+    SingleHost,
+    /// The test has given `up` a pool of its own choice, and checks that pool itself.
+    Named,
 }
 
-/// With `CSNAP_POOL=shared`, the pool is made as for several hosts, and all I/O is direct.
-fn is_shared() -> bool {
-    std::env::var("CSNAP_POOL").is_ok_and(|pool| pool == "shared")
+impl Pool {
+    fn of_this_run() -> Self {
+        match std::env::var("CSNAP_POOL").as_deref() {
+            Err(_) | Ok("replicated") => Self::Replicated,
+            Ok("shared") => Self::Shared,
+            Ok("single-host") => Self::SingleHost,
+            Ok(other) => panic!("CSNAP_POOL is replicated, shared or single-host, and not {other}"),
+        }
+    }
+}
+
+fn is_this_run_thin() -> bool {
+    match std::env::var("CSNAP_LAYOUT").as_deref() {
+        Err(_) | Ok("thin") => true,
+        Ok("in-place") => false,
+        Ok(other) => panic!("CSNAP_LAYOUT is thin or in-place, and not {other}"),
+    }
 }
 
 /// The binary under test.
@@ -61,14 +86,23 @@ pub struct Cluster {
     /// The file system that the data directory is, if it has one of its own.
     disk: Option<Disk>,
     up: Option<Child>,
-    /// The volume `demo` has the layout of this run.
-    has_demo: bool,
+    pool: Pool,
+    /// The layout of `demo`, and of the volumes that a test creates without naming one.
+    is_thin: bool,
+    has_started: bool,
+    /// `up` has ended at our request, and no daemon has run since.
+    is_shut_down: bool,
 }
 
 impl Cluster {
     /// Starts `nodes` nodes and waits until the volume `demo` can be had.
     pub fn start(nodes: u32) -> Self {
         Self::start_by(nodes, Vec::new())
+    }
+
+    /// As [`Cluster::start`], for a test that is about pools on a file system, or that looks at a pool's files.
+    pub fn start_in_directory(nodes: u32) -> Self {
+        Self::new(nodes, Vec::new()).in_directory().started()
     }
 
     /// As [`Cluster::start`], with processes that may open so many files: soft and hard limit.
@@ -79,54 +113,80 @@ impl Cluster {
     /// As [`Cluster::start`], with processes to which no file may be larger, as if the file system took none.
     pub fn start_with_file_size(nodes: u32, bytes: u64) -> Self {
         // sh counts in blocks of 512 bytes.
-        Self::start_limited(nodes, &format!("trap '' XFSZ && ulimit -f {}", bytes / 512))
+        Self::new(nodes, after_shell(&format!("trap '' XFSZ && ulimit -f {}", bytes / 512)))
+            .in_directory()
+            .started()
     }
 
     /// As [`Cluster::start`], with processes that map one arena of the allocator and not 64 MiB more for each thread, so that
     /// what they map is what they use.
     pub fn start_with_one_arena(nodes: u32) -> Self {
-        Self::start_limited(nodes, "export MALLOC_ARENA_MAX=1")
+        Self::new(nodes, after_shell("export MALLOC_ARENA_MAX=1")).in_directory().started()
     }
 
     /// As [`Cluster::start`], after a line of shell.
     pub fn start_limited(nodes: u32, limits: &str) -> Self {
-        let script = format!("{limits} && exec \"$@\"");
-        Self::start_by(nodes, ["sh", "-c", &script, "sh"].map(str::to_owned).to_vec())
+        Self::start_by(nodes, after_shell(limits))
     }
 
     /// As [`Cluster::start`], with processes that the kernel refuses io_uring: all that they do to files is seen by strace.
     pub fn start_without_uring(nodes: u32) -> Self {
-        Self::start_by(nodes, ["/usr/bin/python3", "-c", WITHOUT_URING].map(str::to_owned).to_vec())
+        Self::new(nodes, ["/usr/bin/python3", "-c", WITHOUT_URING].map(str::to_owned).to_vec())
+            .in_directory()
+            .started()
     }
 
-    /// As [`Cluster::start`], with one node, in a network namespace.
+    /// As [`Cluster::start`], with one node, in a network namespace. Its pool is a directory, which commands outside can reach.
     pub fn start_inside(namespace: &str) -> Self {
-        Self::start_by(1, ["ip", "netns", "exec", namespace].map(str::to_owned).to_vec())
+        Self::new(1, ["ip", "netns", "exec", namespace].map(str::to_owned).to_vec()).in_directory().started()
     }
 
     /// As [`Cluster::start`], on a file system of its own of so many bytes.
     pub fn start_on_disk(nodes: u32, bytes: u64) -> Self {
-        let mut cluster = Self::new(nodes, Vec::new());
+        let mut cluster = Self::new(nodes, Vec::new()).in_directory();
         cluster.disk = Some(Disk::mount(&cluster.scratch().join("image"), bytes, &cluster.data()));
         cluster.up();
         cluster
     }
 
     fn start_by(nodes: u32, wrapper: Vec<String>) -> Self {
-        let mut cluster = Self::new(nodes, wrapper);
-        cluster.up();
-        cluster
+        Self::new(nodes, wrapper).started()
+    }
+
+    pub fn started(mut self) -> Self {
+        self.up();
+        self
     }
 
     /// A cluster that has not started yet.
     pub fn new(nodes: u32, wrapper: Vec<String>) -> Self {
         let dir = tempfile::Builder::new().prefix("csnap-").tempdir().expect("a temporary directory");
-        Self { dir, nodes, wrapper, nbd: "127.0.0.1:0".to_owned(), disk: None, up: None, has_demo: false }
+        Self {
+            dir,
+            nodes,
+            wrapper,
+            nbd: "127.0.0.1:0".to_owned(),
+            disk: None,
+            up: None,
+            pool: Pool::of_this_run(),
+            is_thin: is_this_run_thin(),
+            has_started: false,
+            is_shut_down: false,
+        }
+    }
+
+    /// Gives a cluster that has not started yet a pool in the directory `pool`.
+    pub fn in_directory(mut self) -> Self {
+        assert!(!self.has_started, "it has its pool");
+        if self.pool == Pool::Replicated {
+            self.pool = Pool::SingleHost;
+        }
+        self
     }
 
     /// Whether the volume `demo` is thin.
     pub fn is_thin(&self) -> bool {
-        are_thin()
+        self.is_thin
     }
 
     /// The file system of [`Cluster::start_on_disk`].
@@ -136,16 +196,20 @@ impl Cluster {
 
     /// As [`Cluster::start`], with something changed in every node's configuration: from, to.
     pub fn start_configured(nodes: u32, changes: &[(&str, &str)]) -> Self {
-        let mut cluster = Self::start(nodes);
-        cluster.down();
-        cluster.configure(changes);
-        cluster.up();
-        cluster
+        Self::start(nodes).reconfigured(changes)
+    }
+
+    /// Restarts the cluster with something changed in every node's configuration: from, to.
+    pub fn reconfigured(mut self, changes: &[(&str, &str)]) -> Self {
+        self.down();
+        self.configure(changes);
+        self.started()
     }
 
     /// As [`Cluster::start_configured`], with I/O that strace can see.
     pub fn start_traceable(nodes: u32, changes: &[(&str, &str)]) -> Self {
-        Self::start_configured(nodes, &[changes, &[("io = \"auto\"", "io = \"threads\"")]].concat())
+        Self::start_in_directory(nodes)
+            .reconfigured(&[changes, &[("io = \"auto\"", "io = \"threads\"")]].concat())
     }
 
     /// Changes every node's configuration, for the next `up`.
@@ -178,8 +242,14 @@ impl Cluster {
     pub fn up_with(&mut self, options: &[&str]) {
         assert!(self.up.is_none(), "it runs already");
         let pool = self.data().join("pool");
-        let is_new = !pool.exists();
-        if is_shared() && is_new {
+        let is_first = !std::mem::replace(&mut self.has_started, true);
+        let is_new = is_first && !pool.exists();
+        self.is_shut_down = false;
+        let is_unpacked = is_first && (pool.exists() || self.data().join("up.toml").exists());
+        if is_unpacked || options.contains(&"--pool") || options.contains(&"--replicated") {
+            self.pool = Pool::Named;
+        }
+        if self.pool == Pool::Shared && is_new {
             self.csnap(&[
                 "pool",
                 "create",
@@ -195,6 +265,7 @@ impl Cluster {
             .arg("--dir")
             .arg(self.data())
             .args(["up", "--nodes", &self.nodes.to_string(), "--nbd", &self.nbd])
+            .args((self.pool == Pool::Replicated).then_some("--replicated"))
             .args(options)
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("a second handle"))
@@ -203,13 +274,13 @@ impl Cluster {
             .expect("the binary starts");
         self.up = Some(up);
         wait_until("the cluster serves", || self.serves());
-        if !std::mem::replace(&mut self.has_demo, true) && is_new && self.has_in_place_volumes() {
+        if is_new && self.has_in_place_volumes() {
             self.make_demo_in_place();
         }
     }
 
     fn has_in_place_volumes(&self) -> bool {
-        !are_thin() && self.data().join("pool/pool.toml").exists()
+        !self.is_thin && (self.pool == Pool::Replicated || self.data().join("pool/pool.toml").exists())
     }
 
     fn make_demo_in_place(&self) {
@@ -250,14 +321,27 @@ impl Cluster {
         self.dir.path().join("data")
     }
 
+    /// The directory that holds the pool after [`Cluster::down`]. A replica holds it only after an orderly stop.
+    pub fn stopped_pool(&self) -> PathBuf {
+        self.data().join(if self.pool == Pool::Replicated && self.is_shut_down {
+            "store1/data"
+        } else {
+            "pool"
+        })
+    }
+
+    pub fn is_replicated(&self) -> bool {
+        self.pool == Pool::Replicated
+    }
+
     /// Somewhere for the test's own files.
     pub fn scratch(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Makes `demo` anew where volumes are thin: for a test of what only in-place ones do.
-    pub fn in_place(self) -> Self {
-        if are_thin() {
+    /// For a test of what only in-place volumes do: makes `demo` anew as one, and so all later volumes without a layout.
+    pub fn in_place(mut self) -> Self {
+        if std::mem::take(&mut self.is_thin) && self.has_started {
             self.make_demo_in_place();
         }
         self
@@ -438,6 +522,7 @@ impl Cluster {
             }
             std::thread::sleep(Duration::from_millis(10));
         }
+        self.is_shut_down = up.wait().is_ok_and(|status| status.success());
     }
 
     /// Processes whose command line names this cluster's directory.
@@ -464,13 +549,26 @@ impl Drop for Cluster {
             signal(pid, "KILL");
         }
         // Whatever a test has killed, the pool that it leaves is sound.
-        let pool = self.data().join("pool");
+        let pool = self.stopped_pool();
         if !std::thread::panicking() && pool.join("pool.toml").exists() {
             wait_until("nothing of it runs", || self.processes().is_empty());
             assert_sound(&pool, |arguments| self.csnap(arguments));
         }
         drop(self.disk.take());
     }
+}
+
+/// A wrapper that runs its arguments after a line of shell.
+pub fn after_shell(line: &str) -> Vec<String> {
+    ["sh", "-c", &format!("{line} && exec \"$@\""), "sh"].map(str::to_owned).to_vec()
+}
+
+/// Starts one daemon from its configuration file. `command` runs the binary, perhaps in a namespace. The output is appended to `log`.
+pub fn spawn_daemon(command: &mut Command, daemon: &str, config: &Path, log: &Path) -> Child {
+    let log = std::fs::File::options().create(true).append(true).open(log).expect("a log");
+    command.args([daemon, "--config"]).arg(config);
+    command.stdin(Stdio::null()).stdout(log.try_clone().expect("a second handle")).stderr(log);
+    command.spawn().expect("the binary starts")
 }
 
 /// `csnap check` finds no damage in a pool that nobody uses, and no leak: a create that was cut short leaves an empty head, and
@@ -564,18 +662,30 @@ fn state(pid: u32) -> Option<char> {
     stat.rsplit_once(')')?.1.trim_start().chars().next()
 }
 
-/// Waits until something is so, looking often; fails the test when it takes too long.
+/// Waits until something is so; fails the test when it takes too long. A look often starts a process, so the looks get rarer as the wait
+/// goes on.
 pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let began = Instant::now();
     while !holds() {
-        assert!(Instant::now() < deadline, "waited too long until {what}");
-        std::thread::sleep(Duration::from_millis(5));
+        assert!(began.elapsed() < PATIENCE, "waited too long until {what}");
+        std::thread::sleep(
+            (began.elapsed() / 10).clamp(Duration::from_millis(5), Duration::from_millis(100)),
+        );
     }
 }
 
-/// A number for campaigns, from the environment.
-pub fn number(variable: &str, default: u32) -> u32 {
-    std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
+fn number(variable: &str) -> u32 {
+    std::env::var(variable).map_or(1, |text| text.parse().expect("a number"))
+}
+
+/// A count of rounds, which a long run multiplies by `CSNAP_SCALE`.
+pub fn scaled(count: u32) -> u32 {
+    count * number("CSNAP_SCALE")
+}
+
+/// The seed of a test that draws its actions.
+pub fn seed() -> u32 {
+    number("CSNAP_SEED_FIRST")
 }
 
 /// The first lockd's pid, or `None` while the agents cannot reach it.

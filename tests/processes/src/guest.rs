@@ -1,214 +1,116 @@
-//! A guest and its operator, who know what must be there: on the volume, and in each of its snapshots.
+//! The verifying guest: it writes stamped blocks, and knows what each block must hold.
+//!
+//! [`Writer`](crate::writer::Writer) runs it in a thread, and [`Story`](crate::story::Story) step by step beside snapshots.
 
 use std::collections::BTreeMap;
+use std::io;
 
-use super::cluster::Cluster;
-use super::nbd::{FLUSH, Nbd, WRITE};
-use super::writer::stamped;
+use crate::nbd::{FLUSH, Nbd, WRITE};
 
-/// Blocks that the guest writes: few, so that each is superseded by most snapshots.
-const BLOCKS: u64 = 256;
-const BLOCK_BYTES: u64 = 4096;
+const BLOCK_BYTES: usize = 4096;
 
-/// Writes in flight together.
-const BURST: u64 = 16;
+/// One read fetches at most 1 MiB.
+const BLOCKS_PER_READ: u64 = 256;
 
-/// Snapshots that live at once; older ones are deleted.
-const SNAPSHOTS: usize = 4;
+/// The stamp of each block that was written.
+pub type Stamps = BTreeMap<u64, u64>;
 
-/// NBD's error for a lack of space.
-const ENOSPC: u32 = 28;
-
-/// What a snapshot must hold: the stamp of each block, 0 for never written.
-pub struct Kept {
-    name: String,
-    content: BTreeMap<u64, u64>,
-    /// A create or delete of it failed: it is there or not, but what is there is whole.
-    uncertain: bool,
+pub struct Guest {
+    pub disk: Nbd,
+    blocks: u64,
+    /// The stamp of the last write that was sent.
+    pub last: u64,
+    /// The block and the stamp of each write without an answer, by cookie.
+    in_flight: BTreeMap<u64, (u64, u64)>,
+    pub acknowledged: Stamps,
+    /// What was acknowledged before the last flush that succeeded.
+    pub flushed: Stamps,
 }
 
-/// A guest and its operator, who know what must be there.
-pub struct Story<'a> {
-    cluster: &'a Cluster,
-    volume: &'static str,
-    disk: Nbd,
-    content: BTreeMap<u64, u64>,
-    snapshots: Vec<Kept>,
-    pub stamp: u64,
-    pub refused: u32,
-    node: u32,
-    named: u32,
-}
-
-/// Writes without an answer yet: block and stamp, by cookie.
-pub type Flying = BTreeMap<u64, (u64, u64)>;
-
-impl<'a> Story<'a> {
-    pub fn new(cluster: &'a Cluster, node: u32) -> Self {
-        Self::of(cluster, node, "demo")
+impl Guest {
+    /// Uses the first `blocks` blocks of the disk.
+    pub fn new(disk: Nbd, blocks: u64) -> Self {
+        let (acknowledged, flushed) = Default::default();
+        Self { disk, blocks, last: 0, in_flight: BTreeMap::new(), acknowledged, flushed }
     }
 
-    /// On a volume of its own.
-    pub fn of(cluster: &'a Cluster, node: u32, volume: &'static str) -> Self {
-        let disk = Nbd::must_open(&cluster.socket(node), volume);
-        Self {
-            cluster,
-            volume,
-            disk,
-            content: BTreeMap::new(),
-            snapshots: Vec::new(),
-            stamp: 0,
-            refused: 0,
-            node,
-            named: 0,
-        }
+    pub fn in_flight(&self) -> usize {
+        self.in_flight.len()
     }
 
-    /// A snapshot, first writes into it, and an old snapshot's end.
-    pub fn provoke(&mut self, space_refused: bool) {
-        self.snapshot();
-        self.burst(space_refused);
-        self.forget_oldest();
-    }
-
-    /// A snapshot. The guest rests while the operator works, so that what it must hold is known exactly.
-    pub fn snapshot(&mut self) {
-        self.snapshot_by(|cluster, name| cluster.run(&["snapshot", "create", name]).status.success());
-    }
-
-    /// A snapshot by somebody who says whether it was made; if not, it may be there all the same.
-    pub fn snapshot_by(&mut self, make: impl FnOnce(&Cluster, &str) -> bool) {
-        self.named += 1;
-        let name = format!("{}@s{}", self.volume, self.named);
-        let made = make(self.cluster, &name);
-        self.snapshots.push(Kept { name, content: self.content.clone(), uncertain: !made });
-    }
-
-    /// What became of the youngest snapshot, whose maker was killed: whether it is there. What was asked for may have been
-    /// done only when the guest wrote again, so it has each block as it was then or as it is now; from now on it must never
-    /// change.
-    pub fn settle(&mut self) -> bool {
-        let kept = self.snapshots.last_mut().expect("there is one");
-        let Ok(mut disk) = Nbd::open(&self.cluster.socket(self.node), &kept.name) else {
-            self.snapshots.pop();
-            return false;
-        };
-        for (block, found) in read_blocks(&mut disk, &kept.name) {
-            let possible = [&kept.content, &self.content].map(|content| content.get(&block).copied());
-            let stamp = possible.into_iter().find(|stamp| found == block_of(block, *stamp));
-            match stamp.unwrap_or_else(|| panic!("{}: block {block} is neither old nor new", kept.name)) {
-                Some(stamp) => drop(kept.content.insert(block, stamp)),
-                None => drop(kept.content.remove(&block)),
-            }
-        }
-        kept.uncertain = false;
-        true
-    }
-
-    /// Name of the youngest snapshot, without its volume's.
-    pub fn newest(&self) -> &str {
-        let kept = self.snapshots.last().expect("there is one");
-        kept.name.split_once('@').expect("all are named so").1
-    }
-
-    /// Deletes the oldest snapshot, if there are many.
-    pub fn forget_oldest(&mut self) {
-        if self.snapshots.len() <= SNAPSHOTS {
-            return;
-        }
-        let oldest = &mut self.snapshots[0];
-        if self.cluster.run(&["snapshot", "delete", "--force", &oldest.name]).status.success()
-            || oldest.uncertain
-        {
-            self.snapshots.remove(0);
-        } else {
-            oldest.uncertain = true;
-        }
-    }
-
-    /// Writes every block once.
-    pub fn fill(&mut self) {
-        (0..BLOCKS / BURST).for_each(|_| self.burst(false));
-    }
-
-    /// Writes to distinct blocks at once. A write that is refused for space has changed nothing; it comes again later.
-    pub fn burst(&mut self, space_refused: bool) {
-        let flying = self.begin_burst();
-        self.end_burst(flying, space_refused);
-    }
-
-    /// Sends the writes of a burst; none is waited for.
-    pub fn begin_burst(&mut self) -> Flying {
-        let mut flying = Flying::new();
-        for _ in 0..BURST {
-            self.stamp += 1;
-            let block = self.stamp.wrapping_mul(0x9E37_79B1) % BLOCKS;
-            let data = stamped(block, self.stamp);
-            let length = u32::try_from(data.len()).expect("a block");
-            flying.insert(self.disk.send(WRITE, block * BLOCK_BYTES, length, &data), (block, self.stamp));
-        }
-        flying
-    }
-
-    /// Waits for the writes of a burst.
-    pub fn end_burst(&mut self, mut flying: Flying, space_refused: bool) {
-        while !flying.is_empty() {
-            let (cookie, error) = self.disk.reply();
-            let (block, stamp) = flying.remove(&cookie).expect("our cookie");
-            match error {
-                0 => drop(self.content.insert(block, stamp)),
-                ENOSPC if space_refused => self.refused += 1,
-                error => panic!("a write failed with {error}"),
+    /// Sends a write to a block that has none in flight.
+    pub fn send_write(&mut self) -> io::Result<()> {
+        assert!((self.in_flight() as u64) < self.blocks, "a block is free");
+        loop {
+            self.last += 1;
+            // A large odd step visits every block in a scattered order.
+            let block = self.last.wrapping_mul(0x9E37_79B1) % self.blocks;
+            if self.in_flight.values().all(|&(busy, _)| busy != block) {
+                let (offset, data) = (block * BLOCK_BYTES as u64, stamped(block, self.last));
+                let cookie = self.disk.try_send(WRITE, offset, BLOCK_BYTES as u32, &data)?;
+                self.in_flight.insert(cookie, (block, self.last));
+                return Ok(());
             }
         }
     }
 
-    /// Sends a flush, and does not wait for it.
-    pub fn begin_flush(&mut self) -> u64 {
-        self.disk.send(FLUSH, 0, 0, &[])
+    /// Waits for the answer to one write, and returns its error number. A write that failed must have changed nothing.
+    pub fn await_write(&mut self) -> io::Result<u32> {
+        let (cookie, error) = self.disk.try_reply()?;
+        let (block, stamp) = self.in_flight.remove(&cookie).expect("our cookie");
+        if error == 0 {
+            self.acknowledged.insert(block, stamp);
+        }
+        Ok(error)
     }
 
-    /// Waits for that.
-    pub fn end_flush(&mut self, cookie: u64) {
-        assert_eq!(self.disk.reply(), (cookie, 0), "a flush failed");
+    /// Returns the flush's error number.
+    pub fn flush(&mut self) -> io::Result<u32> {
+        assert_eq!(self.in_flight(), 0, "the next reply is that of the flush");
+        self.disk.try_send(FLUSH, 0, 0, &[])?;
+        let error = self.disk.try_reply()?.1;
+        if error == 0 {
+            self.flushed.clone_from(&self.acknowledged);
+        }
+        Ok(error)
     }
 
-    /// The guest's disk and every snapshot hold what they must, byte for byte.
-    pub fn verify(&mut self) {
-        assert_eq!(self.disk.flush(), 0, "a flush failed");
-        check(&mut self.disk, &self.content, self.volume);
-        let socket = self.cluster.socket(self.node);
-        self.snapshots.retain(|kept| match Nbd::open(&socket, &kept.name) {
-            Ok(mut disk) => {
-                check(&mut disk, &kept.content, &kept.name);
-                true
+    /// Closes the connection, and goes on with a new one. Checks that every block holds its flushed write or a later one.
+    pub fn reconnected(self, export: &str, open: impl FnOnce() -> Nbd) -> Self {
+        drop(self.disk);
+        let mut disk = open();
+        let found = read_stamps(&mut disk, export, self.blocks, |block| self.flushed.contains_key(&block));
+        for (block, &stamp) in &self.flushed {
+            let found = found.get(block).copied().unwrap_or(0);
+            assert!(
+                (stamp..=self.last).contains(&found),
+                "{export}: block {block} lost write {stamp}, and has {found}"
+            );
+        }
+        Self { disk, in_flight: BTreeMap::new(), acknowledged: self.flushed.clone(), ..self }
+    }
+}
+
+/// A block that says where it belongs and when it was written.
+pub fn stamped(block: u64, stamp: u64) -> Vec<u8> {
+    [block, stamp].map(u64::to_le_bytes).concat().repeat(BLOCK_BYTES / 16)
+}
+
+/// The stamps in the first `blocks` blocks of an export, without those that hold zeros. Fails on a block that is torn or misplaced,
+/// unless `is_ours` disowns it.
+pub fn read_stamps(disk: &mut Nbd, export: &str, blocks: u64, is_ours: impl Fn(u64) -> bool) -> Stamps {
+    let mut stamps = Stamps::new();
+    for first in (0..blocks).step_by(BLOCKS_PER_READ as usize) {
+        let length = BLOCKS_PER_READ.min(blocks - first) as usize * BLOCK_BYTES;
+        let data = disk.read(first * BLOCK_BYTES as u64, length);
+        let data = data.unwrap_or_else(|error| panic!("{export}: a read failed with {error}"));
+        for (block, found) in (first..).zip(data.chunks(BLOCK_BYTES)) {
+            if is_ours(block) && found != [0; BLOCK_BYTES] {
+                let stamp = u64::from_le_bytes(found[8..16].try_into().expect("eight bytes"));
+                assert!(found == stamped(block, stamp), "{export}: block {block} begins {:x?}", &found[..16]);
+                stamps.insert(block, stamp);
             }
-            Err(refused) => {
-                assert!(kept.uncertain, "{} is lost: {refused:?}", kept.name);
-                false
-            }
-        });
+        }
     }
-}
-
-fn check(disk: &mut Nbd, content: &BTreeMap<u64, u64>, name: &str) {
-    for (block, found) in read_blocks(disk, name) {
-        assert!(
-            found == block_of(block, content.get(&block).copied()),
-            "{name}: block {block} is not what was acknowledged; it begins {:x?}",
-            &found[..16]
-        );
-    }
-}
-
-/// All that the guest may have written, with the number of each block.
-fn read_blocks(disk: &mut Nbd, name: &str) -> impl Iterator<Item = (u64, Vec<u8>)> + use<> {
-    let length = usize::try_from(BLOCKS * BLOCK_BYTES).expect("it fits into memory");
-    let found = disk.read(0, length).unwrap_or_else(|error| panic!("{name}: a read failed with {error}"));
-    (0..).zip(found.chunks(4096).map(<[u8]>::to_vec).collect::<Vec<_>>())
-}
-
-/// A block with this stamp, or one that was never written.
-fn block_of(block: u64, stamp: Option<u64>) -> Vec<u8> {
-    stamp.map_or_else(|| vec![0; 4096], |stamp| stamped(block, stamp))
+    stamps
 }

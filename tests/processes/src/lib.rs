@@ -10,5 +10,6 @@ pub mod fio;
 pub mod guest;
 pub mod nbd;
 pub mod programs;
+pub mod story;
 pub mod strace;
 pub mod writer;

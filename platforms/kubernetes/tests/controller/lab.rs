@@ -1,10 +1,10 @@
 //! A real cluster and a real driver, and short forms of the requests.
 
-use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use csnap::Cluster;
+use csnap_processes::cluster::{Cluster as Launched, binary};
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
@@ -30,7 +30,9 @@ impl Drop for Process {
 pub(crate) struct Lab {
     pub(crate) cluster: Cluster,
     driver: Option<(Process, Channel)>,
-    up: Option<Process>,
+    /// Runs the daemons of a trial cluster, or of an installed host.
+    up: Option<Launched>,
+    supervisor: Option<Process>,
     dir: tempfile::TempDir,
 }
 
@@ -50,9 +52,9 @@ pub(crate) fn answer<T>(result: Result<tonic::Response<T>, tonic::Status>) -> Re
 impl Lab {
     pub(crate) async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut lab = Self { cluster: Cluster::new(dir.path().join("data")), driver: None, up: None, dir };
-        lab.up = Some(Process(lab.command("up --nbd none").spawn().unwrap()));
-        until("csnap is up", async || lab.cluster.volumes().await.is_ok_and(|all| !all.is_empty())).await;
+        let up = Launched::start(1);
+        let mut lab =
+            Self { cluster: Cluster::new(up.data()), driver: None, up: Some(up), supervisor: None, dir };
         lab.restart_driver().await;
         lab
     }
@@ -62,9 +64,14 @@ impl Lab {
         let dir = tempfile::tempdir().unwrap();
         let (root, [.., high, low]) = (dir.path().display().to_string(), std::process::id().to_be_bytes());
         std::fs::create_dir_all(dir.path().join("etc/csnap")).unwrap();
-        let mut lab =
-            Self { cluster: Cluster::new(dir.path().join("run/csnap")), driver: None, up: None, dir };
-        lab.up = Some(Process(lab.command(&format!("cluster supervise {root}")).spawn().unwrap()));
+        let mut lab = Self {
+            cluster: Cluster::new(dir.path().join("run/csnap")),
+            driver: None,
+            up: None,
+            supervisor: None,
+            dir,
+        };
+        lab.supervisor = Some(Process(lab.command(&format!("cluster supervise {root}")).spawn().unwrap()));
         lab.csnap(&format!("cluster init --pool {root}/first --out {root}/ca n1=127.77.{high}.{low}"));
         lab.csnap(&format!("cluster install {root}/ca/n1.bundle --root {root}"));
         lab.csnap(&format!("pool add {name} --pool {root}/{name}"));
@@ -98,14 +105,11 @@ impl Lab {
     }
 
     pub(crate) fn stop_cluster(&mut self) {
-        self.up = None;
+        self.up.as_mut().expect("a trial cluster").down();
     }
 
     fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(
-            std::env::var_os("CSNAP_BIN")
-                .map_or_else(|| PathBuf::from(DRIVER).with_file_name("csnap"), PathBuf::from),
-        );
+        let mut command = Command::new(binary());
         command.arg("--dir").arg(self.cluster.dir()).args(line.split(' ')).stdout(Stdio::null());
         command
     }

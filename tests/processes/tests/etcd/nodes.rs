@@ -4,9 +4,9 @@ use std::fs::File;
 use std::net::SocketAddr;
 use std::ops::Deref;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 
-use csnap_processes::cluster::{Cluster, Server, binary, wait_until};
+use csnap_processes::cluster::{Cluster, Server, binary, spawn_daemon, wait_until};
 
 /// A [`Cluster`] whose agents are started from configuration files, without `csnap up`.
 pub(crate) struct Nodes {
@@ -61,15 +61,9 @@ impl Nodes {
     pub(crate) fn start_agent(&mut self, number: u32) {
         assert!(self.agents[number as usize - 1].is_none(), "it runs");
         let home = self.path(&format!("n{number}"));
-        let log = File::options().create(true).append(true).open(home.join("log")).expect("a log");
-        let agent = Command::new(binary())
-            .args(["agent", "--config"])
-            .arg(home.join("agent.toml"))
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("a second handle"))
-            .stderr(log)
-            .spawn();
-        self.agents[number as usize - 1] = Some(agent.expect("the binary starts"));
+        let agent =
+            spawn_daemon(&mut Command::new(binary()), "agent", &home.join("agent.toml"), &home.join("log"));
+        self.agents[number as usize - 1] = Some(agent);
     }
 
     /// An agent dies, and its server with it.

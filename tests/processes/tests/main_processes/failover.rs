@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use csnap_processes::cluster::{Cluster, number, signal, wait_until};
+use csnap_processes::cluster::{Cluster, scaled, signal, wait_until};
 use csnap_processes::fio::Fio;
 use csnap_processes::writer::{Writer, summary};
 
@@ -49,17 +49,17 @@ fn kill_repeatedly(nodes: u32, kills: u32) {
 
 #[test]
 fn a_killed_server_is_a_pause_with_three_nodes() {
-    kill_repeatedly(3, number("CSNAP_KILLS", 20));
+    kill_repeatedly(3, scaled(20));
 }
 
 #[test]
 fn a_killed_server_is_a_pause_with_one_node() {
-    kill_repeatedly(1, number("CSNAP_KILLS", 20) / 4);
+    kill_repeatedly(1, scaled(20) / 4);
 }
 
 #[test]
 fn servers_that_die_young_leave_no_pile_of_journals() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let mut most = 0;
     for _ in 0..25 {
         let server = cluster.server();

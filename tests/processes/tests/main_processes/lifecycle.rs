@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use csnap_processes::cluster::{Cluster, binary, changed, is_alive, lockd_pid, signal, wait_until};
 use csnap_processes::fio::Fio;
-use csnap_processes::guest::Story;
 use csnap_processes::nbd::Nbd;
+use csnap_processes::story::Story;
 use csnap_processes::writer::{FLUSH_EVERY, Writer, ms};
 
 #[test]
@@ -182,7 +182,7 @@ fn write_image(path: &Path, bytes: usize) -> Vec<u8> {
 
 #[test]
 fn a_create_whose_command_was_killed_is_whole_or_not_there() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let fio = Fio::start(&cluster, "8M");
     let image = cluster.scratch().join("image");
     let content = write_image(&image, 32 << 20);
@@ -216,7 +216,7 @@ fn a_create_whose_command_was_killed_is_whole_or_not_there() {
 
 #[test]
 fn a_second_cluster_is_refused_a_pool_that_is_served() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let term = cluster.server().term;
     let mut second = Command::new("timeout");
     second.arg("20").arg(binary()).arg("--dir").arg(cluster.scratch().join("second"));
@@ -228,7 +228,7 @@ fn a_second_cluster_is_refused_a_pool_that_is_served() {
 
 #[test]
 fn a_pool_of_another_version_is_left_alone() {
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_in_directory(1);
     let socket = cluster.socket(1);
     let mut disk = Nbd::must_open(&socket, "demo");
     assert_eq!((disk.write(0, &[7; 4096]), disk.flush()), (0, 0));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use csnap_processes::cluster::{Cluster, number, signal, wait_until};
+use csnap_processes::cluster::{Cluster, scaled, signal, wait_until};
 use csnap_processes::writer::{Writer, summary};
 
 #[test]
@@ -42,7 +42,7 @@ fn a_planned_move_is_a_short_pause() {
     let guest = Writer::start(&cluster.socket(1), "demo", 1024);
     guest.wait_for(100);
     let mut stalls: Vec<Duration> = Vec::new();
-    for turn in 0..number("CSNAP_MOVES", 10) {
+    for turn in 0..scaled(10) {
         let from = cluster.server();
         let to = if from.node == "n2" { "n3" } else { "n2" };
         // So that the guest needs the server.

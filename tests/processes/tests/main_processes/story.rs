@@ -77,7 +77,7 @@ impl Space {
 
 #[test]
 fn a_snapshot_never_changes_and_its_space_comes_back() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let socket = cluster.socket(1);
     let mut disk = Nbd::must_open(&socket, "demo");
     for block in 0..BLOCKS / 64 {
@@ -115,7 +115,7 @@ fn data_bytes(file: &std::path::Path) -> u64 {
 
 #[test]
 fn the_first_five_minutes_of_a_user() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let uri = |export: &str| format!("nbd://{}/{export}", cluster.tcp());
     let file = |name: &str| cluster.scratch().join(name);
     let (image, back, first, again) = (file("image"), file("back"), file("first"), file("again"));
@@ -179,7 +179,7 @@ fn a_forced_delete_gives_its_readers_errors_and_nobody_else() {
 
 #[test]
 fn an_adopted_image_is_used_where_it_lies_and_left_alone() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let image = cluster.scratch().join("image");
     std::fs::write(&image, vec![3; 1 << 20]).expect("an image");
     let path = image.to_str().expect("text");

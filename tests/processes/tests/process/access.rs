@@ -11,7 +11,7 @@ use csnap_proto::{Frame, InstanceId, RequestId, Secret, SessionId, Term, frame};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::user::{NOBODY, User, assert_refused, set_mode};
-use csnap_processes::cluster::{Cluster, binary, wait_until};
+use csnap_processes::cluster::{Cluster, after_shell, binary, wait_until};
 use csnap_processes::programs::{must, outcome, path};
 
 #[test]
@@ -31,7 +31,7 @@ fn another_user_can_do_nothing_at_lockds_port() {
 
 #[test]
 fn another_user_cannot_join_as_a_node() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let nobody = User::beside(&cluster, NOBODY, NOBODY);
     nobody.csnap("pool create pool").unwrap();
     let (home, lockd, log) = (path(&nobody.home), cluster.lockd_address(), nobody.home.join("log"));
@@ -112,7 +112,7 @@ fn another_users_directory_gets_no_commands() {
 
 #[test]
 fn no_socket_or_directory_admits_a_group_or_other_users() {
-    let cluster = Cluster::start_limited(1, "umask 000");
+    let cluster = Cluster::new(1, after_shell("umask 000")).in_directory().started();
     let open = ["(", "-type", "s", "-o", "-type", "d", ")", "-perm", "/077"];
     assert_eq!(must("find", &[&[path(&cluster.data()), "-maxdepth", "2"], &open[..]].concat()), "");
     cluster.csnap(&["snapshot", "create", "demo@a"]);
@@ -124,7 +124,7 @@ fn no_socket_or_directory_admits_a_group_or_other_users() {
 
 #[test]
 fn an_origin_must_be_the_callers_to_read_and_write() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let operator = User::beside(&cluster, NOBODY, 0);
     let origin = cluster.scratch().join("origin");
     std::fs::write(&origin, vec![7; 1 << 20]).unwrap();
@@ -144,7 +144,7 @@ fn an_origin_must_be_the_callers_to_read_and_write() {
 
 #[test]
 fn an_origin_must_lie_below_origin_dirs() {
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_in_directory(1);
     let [inside, outside] = ["images", "images2"].map(|name| cluster.scratch().join(name));
     for dir in [&inside, &outside] {
         std::fs::create_dir(dir).unwrap();

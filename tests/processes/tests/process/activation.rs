@@ -49,7 +49,7 @@ fn port() -> u16 {
 
 #[test]
 fn clients_wait_at_sockets_that_somebody_else_keeps() {
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_in_directory(1);
     cluster.down();
     let data = cluster.data();
     let (lockd, agent) = (data.join("lockd1/lockd.toml"), data.join("n1/agent.toml"));

@@ -50,7 +50,8 @@ fn extents(cluster: &Cluster, export: &str, context: &str) -> Vec<[u64; 3]> {
 #[test]
 fn a_snapshot_says_what_of_it_takes_space() {
     for layout in ["in-place", "thin"] {
-        let cluster = Cluster::start(1);
+        // A replica reports the holes of an in-place volume only by whole regions.
+        let cluster = if layout == "thin" { Cluster::start(1) } else { Cluster::start_in_directory(1) };
         cluster.csnap(&["volume", "create", "disk", "--size", "64M", "--layout", layout]);
         let mut disk = Nbd::must_open(&cluster.socket(1), "disk");
         assert_eq!(disk.write(8 << 20, &[1; 1 << 20]), 0);

@@ -12,7 +12,7 @@ use csnap_processes::programs::{must, path};
 
 #[test]
 fn a_backup_is_incremental_only_from_the_very_snapshot_that_it_holds() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let file = cluster.scratch().join("backup.raw");
     let snapshot = |target: &str, seed: u64| {
         put(&cluster, &target[..1], seed << 16, &noise(seed, 1 << 16));
@@ -66,7 +66,7 @@ fn a_backup_is_incremental_only_from_the_very_snapshot_that_it_holds() {
 
 #[test]
 fn a_backup_refuses_what_is_in_use_is_no_file_or_belongs_to_the_pool() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     cluster.csnap(&["volume", "create", "v", "--size", "1M"]);
     cluster.csnap(&["snapshot", "create", "v@a"]);
     let refusal = |file: &str| cluster.refused(1, &["backup", "v@a", file]);
@@ -161,7 +161,7 @@ fn a_backup_replaces_only_its_own_unchanged_image_without_consent() {
 
 #[test]
 fn a_backup_that_is_killed_at_any_step_leaves_a_whole_snapshot() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     cluster.csnap(&["volume", "create", "v", "--size", "4M"]);
     let snapshots = [1, 2].map(|seed| {
         put(&cluster, "v", 0, &noise(seed, 4 << 20));
@@ -208,7 +208,7 @@ fn a_backup_that_does_not_fit_leaves_the_last_one() {
 
 #[test]
 fn an_image_that_csnap_wrote_is_raw_whatever_its_guest_put_into_it() {
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_in_directory(1);
     cluster.csnap(&["volume", "create", "v", "--size", "4M"]);
     must("qemu-img", &["create", "-qf", "qcow2", &cluster.uri(1, "v"), "1M"]);
     wait_until_detached(&cluster, "v");

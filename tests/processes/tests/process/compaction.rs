@@ -2,8 +2,8 @@
 
 use super::steps::check_pool;
 use csnap_processes::cluster::{Cluster, wait_until};
+use csnap_processes::guest::stamped;
 use csnap_processes::nbd::{Nbd, WRITE_ZEROES};
-use csnap_processes::writer::stamped;
 
 const MIB: u32 = 1 << 20;
 
@@ -12,7 +12,7 @@ const TURNS: u64 = 1025;
 
 #[test]
 fn what_is_left_in_an_arena_moves_under_its_reader_and_the_arena_goes() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let [mut large, mut small] = ["large", "small"].map(|name| {
         cluster.csnap(&["volume", "create", name, "--layout", "in-place", "--size", "2G"]);
         Nbd::must_open(&cluster.socket(1), name)

@@ -3,8 +3,9 @@
 use std::net::TcpStream;
 
 use csnap_processes::cluster::{Cluster, wait_until};
+use csnap_processes::guest::stamped;
 use csnap_processes::nbd::Nbd;
-use csnap_processes::writer::{Writer, stamped};
+use csnap_processes::writer::Writer;
 
 /// Soft and hard limit of open files of a process.
 fn limits(pid: u32) -> (String, String) {

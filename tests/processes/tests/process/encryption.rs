@@ -38,8 +38,15 @@ pub(crate) fn search(text: &str, dirs: &[&Path]) -> String {
     String::from_utf8_lossy(&run("grep", &Vec::from_iter(arguments)).stdout).into_owned()
 }
 
-impl Cluster {
+trait Lines {
     /// `%` stands for the directory beside the cluster's, and `PASS` for a passphrase.
+    fn line(&self, line: &str) -> Result<String, String>;
+    fn must(&self, line: &str) -> String;
+    fn refuses(&self, line: &str, why: &str);
+    fn send_to(&self, what: &str, file: &str) -> std::path::PathBuf;
+}
+
+impl Lines for Cluster {
     fn line(&self, line: &str) -> Result<String, String> {
         write_secret(&self.scratch().join("passphrase"), "correct horse");
         let line = line.replace("PASS", "--passphrase-file %/passphrase").replace('%', path(self.scratch()));
@@ -129,7 +136,7 @@ fn no_feature_leaves_plaintext_and_another_implementation_reads_a_salvaged_volum
     for (pool, options) in
         [(&["--replicated"][..], "--encrypt"), (&[], "--encrypt --layout in-place"), (&["--replicated"], "")]
     {
-        let mut cluster = Cluster::new(1, Vec::new());
+        let mut cluster = Cluster::new(1, Vec::new()).in_directory();
         cluster.up_with(pool);
         cluster.must("key init --out %/master.key PASS");
         let expected = use_every_feature(&cluster, options);
@@ -159,7 +166,7 @@ fn no_feature_leaves_plaintext_and_another_implementation_reads_a_salvaged_volum
 
 #[test]
 fn after_a_change_only_the_new_key_opens_the_pool() {
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_in_directory(1);
     cluster.refuses("volume create v --size 1M --encrypt", "key init");
     cluster.must("key init --out %/old.key PASS");
     cluster.refuses("key init --out %/other.key PASS", "key change");
@@ -225,7 +232,7 @@ fn after_a_change_only_the_new_key_opens_the_pool() {
 
 #[test]
 fn a_volume_is_encrypted_with_its_snapshots_and_plaintext_needs_consent() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     cluster.must("volume create v --size 1M --label tier=gold");
     for (offset, snapshot) in [(0, "a"), (8192, "b")] {
         put(&cluster, "v", offset, &marked(4096));

@@ -12,7 +12,7 @@ fn with_a_lost_node(agent: &str) -> (Cluster, PathBuf, Nbd) {
 }
 
 fn with_a_lost_client(agent: &str, export: &str) -> (Cluster, PathBuf, Nbd) {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_in_directory(3);
     cluster.down();
     let switch = cluster.scratch().join("the switch");
     std::fs::write(&switch, "on").expect("a file");

@@ -84,7 +84,7 @@ fn used(cluster: &Cluster) -> u64 {
 
 #[test]
 fn file_systems_are_mounted_trimmed_and_there_again() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     for (system, layout) in [("ext4", "thin"), ("xfs", "in-place")] {
         cluster.csnap(&["volume", "create", system, "--layout", layout, "--size", "512M"]);
         let at = cluster.scratch().join(system);

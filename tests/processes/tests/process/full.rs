@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 
 use csnap_processes::cluster::{Cluster, Server, is_alive, lockd_pid, signal, wait_until};
 use csnap_processes::disk::Disk;
-use csnap_processes::guest::Story;
 use csnap_processes::nbd::Nbd;
 use csnap_processes::programs::run;
+use csnap_processes::story::Story;
 
 /// Four segments of the journal and lockd's log take half of it.
 const DISK_BYTES: u64 = 192 << 20;
@@ -158,7 +158,7 @@ fn a_full_file_system_refuses_writes_and_nothing_else() {
         filler.verify(&cluster, true);
         println!("kill {kill} while nothing is free: term {} follows {}", next.term, server.term);
     }
-    let (written, refused) = (story.stamp, story.refused);
+    let (written, refused) = (story.guest.last, story.refused);
 
     cluster.csnap(&["snapshot", "delete", "filler@old"]);
     writes_again(&mut story);

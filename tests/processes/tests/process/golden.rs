@@ -1,4 +1,4 @@
-//! What earlier releases have stored opens whole, and programs written for them still work. `tests/golden/make` made the archives.
+//! What earlier releases have stored opens whole. `tests/golden/make` made the archives.
 
 use std::path::{Path, PathBuf};
 
@@ -57,7 +57,6 @@ fn every_golden_pool_lockd_directory_and_stream_opens_whole() {
             receive(&cluster, "replica", &dir.join(stream)).unwrap();
         }
         assert!(content(&cluster, "replica@b") == content(&cluster, "plain@b"));
-        cluster.csnap(&["pool", "upgrade"]);
         cluster.down();
         cluster.up();
         // The exporter keeps a snapshot attached for the archive's guest, which never returns.
@@ -145,7 +144,7 @@ fn a_golden_catalogue_is_read() {
 }
 
 #[test]
-fn the_first_server_enables_the_features_of_0_4_and_pool_upgrade_the_newer_ones() {
+fn the_first_server_enables_the_features_of_0_5() {
     let (mut cluster, dir) = opened("pool-2");
     let origin = dir.join("origin");
     cluster.up();
@@ -153,10 +152,8 @@ fn the_first_server_enables_the_features_of_0_4_and_pool_upgrade_the_newer_ones(
     std::fs::write(&origin, [7; 4096]).unwrap();
     cluster.csnap(&["volume", "create", "v", "--origin", path(&origin)]);
     cluster.csnap(&["volume", "readopt", "v"]);
-    assert_eq!(
-        json(&cluster, &["pool", "upgrade"])["enabled"],
-        serde_json::json!(["guest-protection", "staging", "notes", "mirrors", "encryption"])
-    );
+    let features = std::fs::read_to_string(cluster.data().join("pool/pool.toml")).unwrap();
+    assert!(features.contains("\"notes\"") && features.contains("\"encryption\""), "{features}");
     assert!(cluster.csnap(&["pool", "upgrade"]).contains("already"));
 }
 

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 
 use super::data::{noise, put};
-use csnap_processes::cluster::{Cluster, is_alive, number, signal, wait_until};
+use csnap_processes::cluster::{Cluster, is_alive, scaled, signal, wait_until};
 use csnap_processes::fio::Fio;
 use csnap_processes::nbd::{Nbd, WRITE};
 use csnap_processes::writer::{Writer, summary};
@@ -42,7 +42,7 @@ fn fifty_restarts_are_fifty_pauses() {
         assert!(said.concat().contains("65536/65536 bytes"), "{said:?}");
     };
     let mut pauses = Vec::new();
-    for turn in 0..number("CSNAP_RESTARTS", 50) {
+    for turn in 0..scaled(50) {
         if turn % 5 == 0 {
             cluster.csnap(&["snapshot", "create", &format!("demo@s{turn}"), &format!("thin@s{turn}")]);
         }
@@ -90,7 +90,7 @@ fn every_kind_of_export_passes_to_the_new_exporter() {
 
 #[test]
 fn the_old_exporter_serves_on_if_the_new_one_fails() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let (guest, old) = (Writer::start(&cluster.socket(1), "demo", 1024), cluster.pid("n1", "export_pid"));
     let config = cluster.data().join("n1/agent.toml");
     let text = std::fs::read_to_string(&config).unwrap();

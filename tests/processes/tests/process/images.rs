@@ -31,14 +31,17 @@ struct Bench {
 
 impl Bench {
     fn new() -> Self {
-        let cluster = Cluster::start(1);
+        Self::on(Cluster::start(1))
+    }
+
+    fn on(cluster: Cluster) -> Self {
         let disk = [noise(1, 1 << 20), vec![0; 2 << 20], vec![7; 512 << 10], noise(2, 512 << 10)].concat();
         std::fs::write(cluster.scratch().join("disk.raw"), &disk).expect("a file of this test");
         Self { cluster, disk }
     }
 
-    fn with_containers() -> Self {
-        let bench = Self::new();
+    fn with_containers(cluster: Cluster) -> Self {
+        let bench = Self::on(cluster);
         for (file, _, options) in CONTAINERS {
             bench.sh(&format!("qemu-img convert -f raw {options} disk.raw {file}")).expect("qemu-img");
         }
@@ -89,7 +92,7 @@ impl Bench {
 
 #[test]
 fn every_container_is_converted_whatever_its_name() {
-    let bench = Bench::with_containers();
+    let bench = Bench::with_containers(Cluster::start(1));
     for (file, format, _) in CONTAINERS {
         bench.imports(
             &format!("cp {file} 'json:a,b.img'; create --from 'json:a,b.img'"),
@@ -131,7 +134,7 @@ fn a_stream_longer_than_a_batch_grows_the_volume() {
 
 #[test]
 fn a_truncated_container_never_gives_a_wrong_volume() {
-    let bench = Bench::with_containers();
+    let bench = Bench::with_containers(Cluster::start(1));
     for (file, ..) in CONTAINERS {
         let whole = std::fs::read(bench.file(file)).unwrap();
         let mut refusals = 0;
@@ -229,7 +232,7 @@ fn what_is_no_disk_is_refused_unless_it_is_called_raw() {
 
 #[test]
 fn a_container_is_not_adopted_unless_it_is_called_raw() {
-    let bench = Bench::with_containers();
+    let bench = Bench::with_containers(Cluster::start_in_directory(1));
     for (file, format, _) in CONTAINERS {
         bench.refuses(&format!("create --origin {file}"), &format!("a {format} image"));
     }
@@ -277,7 +280,7 @@ fn a_sound_image_with_a_signature_or_from_a_crash_is_imported_and_advice_gives_t
 
 #[test]
 fn a_vhd_keeps_the_end_that_its_geometry_lacks() {
-    let bench = Bench::with_containers();
+    let bench = Bench::with_containers(Cluster::start(1));
     let mut image = std::fs::read(bench.file("dynamic.vhd")).unwrap();
     change_vhd_footer(&mut image, |footer| {
         footer[28..32].copy_from_slice(b"vpc ");
@@ -300,7 +303,7 @@ fn change_vhd_footer(image: &mut [u8], change: impl Fn(&mut [u8])) {
 
 #[test]
 fn an_image_that_cannot_be_imported_is_refused_with_its_cause() {
-    let bench = Bench::with_containers();
+    let bench = Bench::with_containers(Cluster::start(1));
     let refuses = |file: &str, says: &str, change: &dyn Fn(&mut Vec<u8>)| {
         let mut image = std::fs::read(bench.file(file)).unwrap();
         change(&mut image);
@@ -330,7 +333,7 @@ fn an_image_that_cannot_be_imported_is_refused_with_its_cause() {
 
 #[test]
 fn qemu_and_csnap_keep_each_other_off_an_image() {
-    let bench = Bench::new();
+    let bench = Bench::on(Cluster::start_in_directory(1));
     let open = |options: &[&str]| {
         let mut qemu = Command::new("qemu-io");
         qemu.args(["-f", "raw"]).args(options).arg(bench.file("disk.raw"));

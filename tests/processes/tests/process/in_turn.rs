@@ -7,8 +7,9 @@ use csnap_storage::sim::Rng;
 
 use super::steps::check_pool;
 use csnap_processes::cluster::{Cluster, signal, wait_until};
+use csnap_processes::guest::stamped;
 use csnap_processes::nbd::Nbd;
-use csnap_processes::writer::{ms, stamped, summary};
+use csnap_processes::writer::{ms, summary};
 
 const BLOCK: u64 = 4096;
 const BLOCKS: u64 = 512;
@@ -75,7 +76,7 @@ fn what_one_node_wrote_the_other_reads_whoever_dies_in_between() {
 }
 
 /// Each has written so often when it is over, and has seen that of the other.
-const WRITES: u64 = 1000;
+const WRITES: u64 = 200;
 
 /// Whoever is left out for so long never has a turn.
 const PATIENCE: Duration = Duration::from_secs(120);

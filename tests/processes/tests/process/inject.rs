@@ -6,14 +6,14 @@
 //! points meet a server that serves, half one that takes over.
 //!
 //! What must hold: the guest sees ENOSPC when space is refused, and no other error; nothing that was acknowledged is lost;
-//! snapshots keep what they had; the pool that remains is undamaged. A campaign: `CSNAP_POINTS=500`. The other daemons' turn is in
+//! snapshots keep what they had; the pool that remains is undamaged. `CSNAP_SCALE` multiplies the number of faults. The other daemons' turn is in
 //! [`super::inject_others`].
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use csnap_processes::cluster::{Cluster, Server, changed, number, signal, wait_until};
-use csnap_processes::guest::Story;
+use csnap_processes::cluster::{Cluster, Server, changed, scaled, signal, wait_until};
+use csnap_processes::story::Story;
 use csnap_processes::strace::{PLAIN_CALLS, Strace};
 
 /// Points between two looks at everything.
@@ -60,7 +60,7 @@ impl Point {
 /// A cluster whose servers make system calls that strace sees, on a pool with small journal segments: terms end after a
 /// few records here, each leaves segments behind, and checkpoints and changes of segments are to be hit too.
 fn start() -> Cluster {
-    let mut cluster = Cluster::start(2);
+    let mut cluster = Cluster::start_in_directory(2);
     cluster.down();
     let data = cluster.data();
     let pool = std::fs::read_to_string(data.join("pool/pool.toml")).expect("what a pool is");
@@ -129,7 +129,7 @@ fn no_failing_write_or_sync_of_a_server_loses_anything() {
     let cluster = start();
     let mut story = Story::new(&cluster, 1);
     let began = Instant::now();
-    let wanted = number("CSNAP_POINTS", 100);
+    let wanted = scaled(100);
     let mut struck: BTreeMap<(&str, &str), u32> = BTreeMap::new();
     let (mut total, mut tried) = (0, 0);
     while total < wanted {
@@ -146,7 +146,7 @@ fn no_failing_write_or_sync_of_a_server_loses_anything() {
     }
     story.burst(false);
     story.verify();
-    let (writes, refused) = (story.stamp, story.refused);
+    let (writes, refused) = (story.guest.last, story.refused);
     drop(story);
     let term = cluster.server().term;
     let data = cluster.data();

@@ -6,16 +6,17 @@
 //! What is owed differs. A lockd whose log fails ends and comes back, an agent that cannot save its state goes on, one that is
 //! killed comes back: guests see a pause, no more. An exporter's guest gets EIO or ENOSPC when the exporter's own file fails, and
 //! loses its connection when the exporter is killed, and has what it flushed; guests of other exporters see nothing. Each role
-//! gets a fifth of `CSNAP_POINTS`.
+//! gets a fifth as many faults.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use csnap_processes::cluster::{Cluster, is_alive, number, signal, wait_until};
-use csnap_processes::guest::Story;
-use csnap_processes::nbd::{FLUSH, Nbd, WRITE};
+use csnap_processes::cluster::{Cluster, is_alive, scaled, signal, wait_until};
+use csnap_processes::guest::Guest;
+use csnap_processes::nbd::Nbd;
+use csnap_processes::story::Story;
 use csnap_processes::strace::Strace;
-use csnap_processes::writer::{Writer, stamped};
+use csnap_processes::writer::Writer;
 
 /// No point takes so long, unless strace hangs.
 const TRACED_WITHIN: Duration = Duration::from_secs(10);
@@ -58,7 +59,7 @@ impl Point {
 /// Points of one role, until there are enough that struck.
 fn campaign(role: &str, calls: &[&'static str], depth: u32, mut strike: impl FnMut(Point, u32) -> bool) {
     let began = Instant::now();
-    let wanted = number("CSNAP_POINTS", 100).div_ceil(5);
+    let wanted = scaled(100).div_ceil(5);
     let mut struck: BTreeMap<(&str, &str), u32> = BTreeMap::new();
     let (mut total, mut tried) = (0, 0);
     while total < wanted {
@@ -172,70 +173,22 @@ fn no_failing_write_or_sync_of_an_agent_is_more_than_a_pause() {
     check(cluster);
 }
 
-/// A guest whose exporter may die and whose writes may fail. It flushes, and knows what must be there.
-#[derive(Default)]
-struct Exposed {
-    /// Stamp of each block as of the last flush that was acknowledged.
-    flushed: BTreeMap<u64, u64>,
-    stamp: u64,
-    flushes: u32,
-    errors: BTreeMap<String, u32>,
+/// Waits until the volume can be had: a dead exporter has a successor, and its exit is confirmed.
+fn open_demo(cluster: &Cluster) -> Nbd {
+    let mut disk = None;
+    wait_until("the volume can be had again", || {
+        disk = Nbd::try_open(&cluster.socket(1), "demo").ok().and_then(Result::ok);
+        disk.is_some()
+    });
+    disk.expect("just opened")
 }
 
-impl Exposed {
-    const BLOCKS: u64 = 256;
-    const BURST: u64 = 16;
-
-    /// Waits until it can be had: a dead exporter has a successor, and is reaped.
-    fn open(cluster: &Cluster) -> Nbd {
-        let mut disk = None;
-        wait_until("the volume can be had again", || {
-            disk = Nbd::try_open(&cluster.socket(1), "demo").ok().and_then(Result::ok);
-            disk.is_some()
-        });
-        disk.expect("just opened")
-    }
-
-    /// Writes and flushes; what failed, if anything did.
-    fn round(&mut self, disk: &mut Nbd) -> std::io::Result<Result<(), u32>> {
-        let (mut flying, mut written, mut failed) = (BTreeMap::new(), BTreeMap::new(), None);
-        for _ in 0..Self::BURST {
-            self.stamp += 1;
-            let block = self.stamp.wrapping_mul(0x9E37_79B1) % Self::BLOCKS;
-            let cookie = disk.try_send(WRITE, block * 4096, 4096, &stamped(block, self.stamp))?;
-            flying.insert(cookie, (block, self.stamp));
-        }
-        while !flying.is_empty() {
-            let (cookie, error) = disk.try_reply()?;
-            let (block, stamp) = flying.remove(&cookie).expect("our cookie");
-            match error {
-                0 => drop(written.insert(block, stamp)),
-                error => failed = Some(error),
-            }
-        }
-        disk.try_send(FLUSH, 0, 0, &[])?;
-        match disk.try_reply()?.1 {
-            0 => {
-                self.flushes += 1;
-                self.flushed.extend(written);
-            }
-            error => failed = Some(error),
-        }
-        Ok(failed.map_or(Ok(()), Err))
-    }
-
-    /// Every block holds what was flushed or a later write, whole.
-    fn verify(&self, disk: &mut Nbd) {
-        for (&block, &stamp) in &self.flushed {
-            let found = disk.read(block * 4096, 4096).expect("a read");
-            let read = u64::from_le_bytes(found[8..16].try_into().expect("eight bytes"));
-            assert!(
-                (stamp..=self.stamp).contains(&read),
-                "block {block} lost a flushed write: {stamp}, now {read}"
-            );
-            assert_eq!(found, stamped(block, read), "block {block} is torn");
-        }
-    }
+/// Writes and flushes. Returns the error number of a request that failed, if any did.
+fn write_and_flush(guest: &mut Guest) -> std::io::Result<Result<(), u32>> {
+    (0..16).try_for_each(|_| guest.send_write())?;
+    let mut errors = (0..16).map(|_| guest.await_write()).collect::<Result<Vec<_>, _>>()?;
+    errors.push(guest.flush()?);
+    Ok(errors.into_iter().rfind(|error| *error != 0).map_or(Ok(()), Err))
 }
 
 #[test]
@@ -243,16 +196,16 @@ fn a_failing_write_or_sync_of_an_exporter_is_its_own_guests_and_nobody_elses() {
     let cluster = Cluster::start_without_uring(2);
     cluster.csnap(&["volume", "create", "other", "--size", "4M"]);
     let elsewhere = Writer::start(&cluster.socket(2), "other", 1024);
-    let mut guest = Exposed::default();
+    let mut errors = BTreeMap::<String, u32>::new();
     let head = cluster.written_file();
     let head = head.to_str().expect("text");
-    let mut disk = Some(Exposed::open(&cluster));
+    let mut guest = Some(Guest::new(open_demo(&cluster), 256));
     campaign("exporter", &["pwrite64", "fdatasync"], 6, |point, total| {
         let before = cluster.pid("n1", "export_pid");
         let Some(tracer) = point.attach(&cluster, before, &[head]) else { return false };
         let mut outcome = Ok(Ok(()));
         for _ in 0..=point.nth {
-            outcome = guest.round(disk.as_mut().expect("it is open"));
+            outcome = write_and_flush(guest.as_mut().expect("it is open"));
             if !matches!(outcome, Ok(Ok(()))) {
                 break;
             }
@@ -271,27 +224,20 @@ fn a_failing_write_or_sync_of_an_exporter_is_its_own_guests_and_nobody_elses() {
         };
         assert!(expected && (struck || matches!(outcome, Ok(Ok(())))), "{point:?}: {outcome:?}");
         let what = outcome.map_or_else(|_| "connection lost".to_owned(), |result| format!("{result:?}"));
-        *guest.errors.entry(format!("{}: {what}", point.fault)).or_default() += 1;
+        *errors.entry(format!("{}: {what}", point.fault)).or_default() += 1;
         if struck {
             // Given back and attached anew, whatever was wrong is over.
-            drop(disk.take());
-            guest.verify(disk.insert(Exposed::open(&cluster)));
+            guest = guest.take().map(|guest| guest.reconnected("demo", || open_demo(&cluster)));
         }
         if total % VERIFY_EVERY == 0 {
             elsewhere.wait_for(50);
         }
         struck
     });
-    let mut disk = disk.expect("it is open");
-    assert!(matches!(guest.round(&mut disk), Ok(Ok(()))), "everything works");
-    guest.verify(&mut disk);
+    let mut guest = guest.expect("it is open");
+    assert!(matches!(write_and_flush(&mut guest), Ok(Ok(()))), "everything works");
+    let blocks = guest.reconnected("demo", || open_demo(&cluster)).flushed.len();
     let writes = elsewhere.stop_and_verify();
-    println!(
-        "{} flushes, {} blocks, all there; another exporter's guest wrote {writes} times\n{:?}",
-        guest.flushes,
-        guest.flushed.len(),
-        guest.errors
-    );
-    drop(disk);
+    println!("{blocks} flushed blocks, all there; another exporter's guest wrote {writes} times\n{errors:?}");
     check(cluster);
 }

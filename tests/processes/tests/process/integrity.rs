@@ -32,7 +32,7 @@ fn read_bytes(rows: &[Value]) -> Vec<u64> {
 
 #[test]
 fn a_snapshot_that_the_medium_changed_is_noticed_and_named() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let image = filled(&cluster, "image", 9);
     cluster.csnap(&["volume", "create", "a", "--layout", "in-place", "--from", path(&image)]);
     cluster.csnap(&["volume", "create", "b", "--layout", "thin", "--from", path(&image)]);
@@ -118,7 +118,7 @@ fn change(path: &Path, offset: u64) {
 #[test]
 fn what_the_medium_damaged_is_an_io_error_and_the_rest_is_read() {
     const EIO: u32 = 5;
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_in_directory(1);
     let image = filled(&cluster, "image", 9);
     cluster.csnap(&["volume", "create", "thin", "--layout", "thin", "--from", path(&image)]);
     cluster.csnap(&["volume", "create", "in-place", "--layout", "in-place", "--from", path(&image)]);
@@ -205,7 +205,7 @@ fn a_span_of_snapshots_goes_at_once_and_du_says_what_they_hold() {
 
 #[test]
 fn the_monthly_scrub_finds_damage_in_the_snapshot_of_a_default_volume() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let (node, image) = (cluster.data().join("n1"), filled(&cluster, "image", 9));
     let csnap = |words: &[&str]| must(path(&binary()), &[&["--dir", path(&cluster.data())], words].concat());
     csnap(&["volume", "create", "v", "--from", path(&image)]);
@@ -237,7 +237,7 @@ fn the_monthly_scrub_finds_damage_in_the_snapshot_of_a_default_volume() {
 
 #[test]
 fn lost_checksums_are_noticed_by_the_check_the_scrub_and_health() {
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_in_directory(1);
     cluster.csnap(&[
         "volume",
         "create",

@@ -1,5 +1,5 @@
 //! Several clients use keys and locks of three lockds, each on a host of its own, while these are killed, frozen and cut off, both
-//! ways and one way; what the clients saw must be linearizable. `CSNAP_HISTORY_SECONDS` (8) of it.
+//! ways and one way; what the clients saw must be linearizable. `CSNAP_SCALE` lengthens the history.
 //!
 //! A client that gives a session up by its own clock does not know when it ends. So somebody comes back to it and closes it, until
 //! lockd says that it is no more: from then on nothing may be held in it.
@@ -19,7 +19,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::namespaces::{Cut, Network};
 use super::replicas::{Lockds, SEATS, new_client, runtime, same_client};
-use csnap_processes::cluster::{number, signal};
+use csnap_processes::cluster::{scaled, signal};
 
 /// Lockds, and whoever asks them.
 const HOSTS: [(&str, u32); 4] = [("l1", 1), ("l2", 2), ("l3", 3), ("clients", 9)];
@@ -173,7 +173,7 @@ fn keys_and_locks_of_three_lockds_are_linearizable_under_kills_freezes_and_cuts(
     };
     let clients: Vec<_> = (1..=CLIENTS).map(client).collect();
     let mut rng = Rng::new(u64::from(std::process::id()));
-    let seconds = number("CSNAP_HISTORY_SECONDS", SECONDS);
+    let seconds = scaled(SECONDS);
     let until = Instant::now() + Duration::from_secs(u64::from(seconds));
     let mut faults = std::collections::BTreeMap::new();
     std::thread::sleep(Duration::from_millis(500));

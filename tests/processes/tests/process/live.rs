@@ -74,9 +74,10 @@ fn a_clone_is_made_flat_under_its_guest_and_its_parent_goes() {
 #[test]
 fn a_volume_grows_under_its_guest() {
     let cluster = Cluster::start(1);
+    // It ends within a chunk. Only in a single-host pool may an attached volume also end within a block.
+    let tail = if cluster.is_replicated() { 4096 } else { 512 };
     for (name, layout, export) in [("a", "in-place", "a"), ("b", "thin", "b"), ("c", "thin", "c+shared")] {
-        // It ends within a chunk.
-        let mut size = MIB + 512;
+        let mut size = MIB + tail;
         cluster.csnap(&["volume", "create", name, "--layout", layout, "--size", &size.to_string()]);
         let mut disk = Nbd::must_open(&cluster.socket(1), export);
         let writer = Writer::start(&cluster.socket(1), export, 200);

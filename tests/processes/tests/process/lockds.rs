@@ -11,7 +11,7 @@ use csnap_proto::message::lock::{Flags, LockEvent, LockOp, LockReply, Mode};
 use serde_json::Value;
 
 use super::lock_load::{LEASE_MS, LockLoad, session, session_for};
-use csnap_processes::cluster::{Cluster, binary, number, signal, wait_until};
+use csnap_processes::cluster::{Cluster, binary, scaled, signal, wait_until};
 use csnap_processes::fio::Fio;
 use csnap_processes::writer::{Writer, summary};
 
@@ -267,7 +267,7 @@ fn a_frozen_majority_stops_lock_clients_in_time_and_no_guest_and_all_of_it_goes_
     cluster.csnap(&["volume", "create", "guest", "--size", "16M"]);
     let guest = Writer::start(&cluster.socket(2), "guest", 1024);
     let (mut with, mut without) = (Vec::new(), Vec::new());
-    for round in 0..number("CSNAP_FREEZES", 3) {
+    for round in 0..scaled(3) {
         let frozen = [["n1", "n2"], ["n2", "n3"], ["n3", "n1"]][round as usize % 3];
         let fio = Fio::start(&cluster, "8M");
         guest.wait_for(200);
@@ -335,7 +335,7 @@ fn stalls(cluster: &Cluster, volume: &str, turns: u32, mut trouble: impl FnMut(u
 #[test]
 fn any_lockd_killed_under_load_is_no_error_and_no_pause() {
     let cluster = start();
-    let turns = number("CSNAP_LOCKD_KILLS", 6);
+    let turns = scaled(6);
     let fio = Fio::start(&cluster, "8M");
     let mut without = stalls(&cluster, "control", turns, |_| std::thread::sleep(Duration::from_millis(500)));
     let server = cluster.server();
@@ -353,7 +353,7 @@ fn any_lockd_killed_under_load_is_no_error_and_no_pause() {
 fn the_lead_is_moved_under_load_and_nothing_is_lost_or_granted_twice() {
     let cluster = start();
     let server = cluster.server();
-    let moves = number("CSNAP_LOCKD_MOVES", 12);
+    let moves = scaled(12);
     let load = LockLoad::start(8, &addresses(&cluster));
     load.wait_for(200);
     let (mut moved, mut with, mut without) = (Vec::new(), Vec::new(), Vec::new());

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-use csnap_processes::cluster::{Cluster, binary, number, signal, wait_until};
+use csnap_processes::cluster::{Cluster, binary, scaled, signal, wait_until};
 use csnap_processes::writer::Writer;
 
 /// A lockd alone beside the cluster's, started again whenever it is killed.
@@ -101,7 +101,7 @@ fn a_guest_does_not_notice_that_the_lockspace_moves_while_lockds_are_killed() {
     let addresses = [own.trim().to_owned(), other.address().expect("it listens")];
     let server = cluster.server();
     let (mut through, mut thawed) = (0, 0);
-    for round in 0..number("CSNAP_LOCKSPACE_MOVES", 8) {
+    for round in 0..scaled(8) {
         // Only the source can redirect an agent. One that is still reconnecting when the source dies again would lose its session.
         wait_until("the agents are connected", || {
             ["n1", "n2"].iter().all(|node| is_connected(&cluster, node))

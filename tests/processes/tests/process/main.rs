@@ -2,8 +2,7 @@
 //!
 //! Every test has a cluster of its own in a temporary directory, on free ports, and leaves nothing behind. Speed is
 //! printed, never asserted. `CSNAP_BIN` names the binary (`./test` sets it); without it the one beside this test's own
-//! build is used. Larger numbers for campaigns: `CSNAP_KILLS`, `CSNAP_MOVES`, `CSNAP_POINTS`, `CSNAP_HISTORY_SECONDS`,
-//! `CSNAP_MUTEX_RUNS`, `CSNAP_OPERATIONS`, `CSNAP_SALVAGES`.
+//! build is used. `CSNAP_SCALE` multiplies the rounds of the tests that repeat a fault.
 
 #![allow(clippy::disallowed_methods, reason = "real processes take real time")]
 #![allow(clippy::cast_possible_truncation, reason = "patterns and sizes of tests are what they are")]

@@ -68,7 +68,7 @@ fn health(cluster: &Cluster) -> String {
 
 #[test]
 fn files_depend_on_the_snapshots_that_exist_and_salvage_stays_exact() {
-    let mut cluster = Cluster::start(2);
+    let mut cluster = Cluster::start_in_directory(2);
     let (mut guest, mut reader) = (Guest::start(&cluster, 1), None);
     for hour in 0..16 {
         let before = guest.image.clone();
@@ -105,7 +105,7 @@ fn files_depend_on_the_snapshots_that_exist_and_salvage_stays_exact() {
 
 #[test]
 fn a_damaged_layer_is_left_as_it_is_and_the_others_are_merged() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let mut guest = Guest::start(&cluster, 1);
     guest.live(&cluster, 0);
     let damaged = layers(&cluster).remove(0);
@@ -126,7 +126,8 @@ fn a_damaged_layer_is_left_as_it_is_and_the_others_are_merged() {
 
 #[test]
 fn merging_waits_for_a_frozen_exporter_and_health_names_it() {
-    let cluster = Cluster::start_configured(2, &[("client_lease_ms = 15000", "client_lease_ms = 2000")]);
+    let cluster =
+        Cluster::start_in_directory(2).reconfigured(&[("client_lease_ms = 15000", "client_lease_ms = 2000")]);
     let mut guest = Guest::start(&cluster, 2);
     (0..3).for_each(|hour| guest.live(&cluster, hour));
     let frozen = ["agent_pid", "export_pid"].map(|which| cluster.pid("n2", which));
@@ -144,7 +145,7 @@ fn merging_waits_for_a_frozen_exporter_and_health_names_it() {
 #[test]
 fn scattered_blocks_share_their_checksum_pages_and_stay_verified_after_a_merge() {
     const STRIDE: u64 = 4 << 20;
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     cluster.csnap(&["volume", "create", "v", "--size", "1G", "--layout", "thin"]);
     let mut disk = Nbd::must_open(&cluster.socket(1), "v");
     for hour in 0..2 {

@@ -11,11 +11,9 @@ use csnap_processes::nbd::Nbd;
 const CHUNK: u64 = 4096;
 
 /// What belongs to the session, to time and to snapshots, and to no request.
-const APART: [&str; 11] = [
+const APART: [&str; 9] = [
     "Identify",
     "IdentifyOk",
-    "AdoptsNotes",
-    "AnswersUnmapped",
     "Renew",
     "Renewed",
     "SnapshotAdvice",

@@ -74,7 +74,8 @@ fn health_follows_the_loss_of_nodes() {
     });
     lockds[..2].iter().for_each(|pid| signal(*pid, "CONT"));
     cluster.down();
-    assert_eq!(expect_health(&cluster, &["server"])["status"], "down");
+    let checks: &[&str] = if cluster.is_replicated() { &["replicas", "server"] } else { &["server"] };
+    assert_eq!(expect_health(&cluster, checks)["status"], "down");
     assert!(cluster.run(&["status"]).status.success());
 }
 

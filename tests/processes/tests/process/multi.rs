@@ -175,9 +175,7 @@ fn parts_of_blocks_and_writers_of_another_kind_are_refused() {
     }
     assert!(cluster.refused(1, &["volume", "delete", "demo"]).contains("demo+multi"));
     assert!(
-        cluster
-            .refused(1, &["volume", "resize", "demo", "--size", "1073742336"])
-            .contains("multiple of 4096")
+        cluster.refused(1, &["volume", "resize", "demo", "--size", "1073742336"]).contains("multiple of 4")
     );
     create(&cluster, "thin");
     let _alone = Nbd::must_open(&cluster.socket(1), "thin");

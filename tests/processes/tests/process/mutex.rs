@@ -1,5 +1,5 @@
 //! A fenced mutex with real processes: holders append under the term of a lock of three lockds to a register that refuses old
-//! terms, and are frozen past their lease. `CSNAP_MUTEX_RUNS` (6) runs.
+//! terms, and are frozen past their lease. `CSNAP_SCALE` multiplies the runs.
 //!
 //! A holder is this test's own binary, started again for the one test that is only that. It does not look at its lease, and
 //! holds the lock until the register refuses it: frozen and gone on, it tries to write as if nothing had happened.
@@ -20,7 +20,7 @@ use csnap_tests::model::mutex::{Answer, MESSAGE_BYTES, Mutex as Judge, Question}
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::replicas::{Lockds, SEATS, new_client, runtime};
-use csnap_processes::cluster::{number, signal, wait_until};
+use csnap_processes::cluster::{scaled, signal, wait_until};
 
 /// Holders of a run.
 const HOLDERS: u32 = 3;
@@ -249,7 +249,7 @@ fn run(lockds: &mut Lockds, number: u32) -> Sum {
 
 #[test]
 fn holders_frozen_past_their_lease_are_refused_and_nothing_acknowledged_is_lost() {
-    let (runs, next, began) = (number("CSNAP_MUTEX_RUNS", 6), AtomicU32::new(0), Instant::now());
+    let (runs, next, began) = (scaled(6), AtomicU32::new(0), Instant::now());
     let lane = || {
         let mut lockds = Lockds::on_loopback(SEATS);
         let mut sum = Sum::default();

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use csnap_processes::cluster::{Cluster, Server, binary, is_alive, number, signal, wait_until};
+use csnap_processes::cluster::{Cluster, Server, binary, is_alive, scaled, signal, spawn_daemon, wait_until};
 use csnap_processes::fio::Fio;
 use csnap_processes::nbd::{Nbd, READ, WRITE};
 use csnap_processes::writer::{Writer, summary};
@@ -133,7 +133,7 @@ struct Nodes {
 
 impl Nodes {
     fn start(test: &str) -> Self {
-        let mut cluster = Cluster::start(3);
+        let mut cluster = Cluster::start_in_directory(3);
         cluster.down();
         let data = cluster.data();
         // As long as it was: the file is whole blocks.
@@ -233,16 +233,7 @@ fn append(path: &Path, lines: &str) {
 
 /// Starts a daemon in a namespace.
 fn daemon(network: &Network, host: &str, daemon: &str, config: &Path) -> Child {
-    let log = std::fs::File::create(config.with_file_name("log")).expect("a log");
-    network
-        .command(host, &binary())
-        .args([daemon, "--config"])
-        .arg(config)
-        .stdin(Stdio::null())
-        .stdout(log.try_clone().expect("a second handle"))
-        .stderr(log)
-        .spawn()
-        .expect("ip starts")
+    spawn_daemon(&mut network.command(host, &binary()), daemon, config, &config.with_file_name("log"))
 }
 
 #[test]
@@ -252,7 +243,7 @@ fn three_hosts_survive_killed_servers_and_cut_links() {
     nodes.cluster.csnap(&["volume", "create", "guest", "--size", "4M"]);
     let guest = Writer::start(&nodes.cluster.socket(1), "guest", BLOCKS);
     let (mut stalls, mut calm) = (Vec::<Duration>::new(), Vec::<Duration>::new());
-    for kill in 0..number("CSNAP_KILLS", 5).min(200) {
+    for kill in 0..scaled(5).min(200) {
         nodes.cluster.csnap(&["snapshot", "create", &format!("guest@k{kill}"), &format!("demo@k{kill}")]);
         guest.take_stall();
         guest.wait_for(100);

@@ -11,7 +11,7 @@ const SIZE: usize = 1 << 20;
 
 /// A stopped cluster whose `v` has an adopted origin, a verified snapshot `v@a` of `noise(1)`, and a later write.
 fn adopted() -> (Cluster, PathBuf) {
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_in_directory(1);
     let origin = cluster.scratch().join("origin");
     std::fs::write(&origin, noise(1, SIZE)).expect("a file of this test");
     cluster.csnap(&["volume", "create", "v", "--origin", path(&origin)]);
@@ -25,7 +25,7 @@ fn adopted() -> (Cluster, PathBuf) {
 #[test]
 fn a_copy_of_a_pool_leaves_the_origin_of_the_original_alone() {
     let (mut original, origin) = adopted();
-    let mut copy = Cluster::start(1);
+    let mut copy = Cluster::start_in_directory(1);
     copy.down();
     let pool = copy.data().join("pool");
     std::fs::remove_dir_all(&pool).unwrap();
@@ -116,7 +116,7 @@ fn a_frozen_file_system_stops_only_the_volumes_on_it() {
     let scratch = tempfile::tempdir().unwrap();
     let mount = scratch.path().join("mount");
     let _disk = csnap_processes::disk::Disk::mount(&scratch.path().join("image"), 64 << 20, &mount);
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let mut guests = ["a", "b", "c", "d"].map(|name| {
         std::fs::write(mount.join(name), vec![0; 1 << 20]).unwrap();
         cluster.csnap(&["volume", "create", name, "--origin", path(&mount.join(name))]);

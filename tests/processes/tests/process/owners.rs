@@ -609,7 +609,7 @@ fn a_guest_behind_a_proxy_does_not_return_to_a_changed_volume() {
 
 #[test]
 fn a_remote_guest_outlives_an_orderly_reboot_of_its_node_but_not_a_power_loss() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     csnap(&cluster, "volume create other --size 4M");
     let (address, exports) = (cluster.tcp(), ["demo+reconnect", "other+guest=a+reconnect"]);
     let mut guests = Vec::from(exports.map(|export| Guest::try_over_tcp(&address, export).unwrap()));

@@ -19,7 +19,7 @@ const INTERRUPTIONS: [(&str, &str); 4] = [
 
 #[test]
 fn a_copy_without_its_newest_metadata_is_damaged_and_loses_no_layer_to_a_repair() {
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_in_directory(1);
     let (pool, scratch) = (cluster.data().join("pool"), cluster.scratch().to_owned());
     let (terms, older, copy) = (pool.join("term"), scratch.join("older"), scratch.join("copy"));
     cluster.csnap(&["volume", "create", "v", "--size", "1M", "--layout", "thin"]);
@@ -49,7 +49,7 @@ fn a_copy_without_its_newest_metadata_is_damaged_and_loses_no_layer_to_a_repair(
 
 #[test]
 fn a_copy_that_stopped_after_its_data_files_is_neither_repaired_nor_served() {
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_in_directory(1);
     let (pool, scratch) = (cluster.data().join("pool"), cluster.scratch().to_owned());
     let sh = |line: &str| must("sh", &["-ec", &format!(r#"cd "$0"; {line}"#), path(&scratch)]);
     cluster.csnap(&["volume", "create", "v", "--size", "1M", "--layout", "thin"]);
@@ -82,7 +82,7 @@ fn a_copy_that_stopped_after_its_data_files_is_neither_repaired_nor_served() {
 
 #[test]
 fn a_repair_sets_data_aside_that_nothing_refers_to() {
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_in_directory(1);
     stop_in_order(&mut cluster);
     let pool = cluster.data().join("pool");
     for (name, content) in [("00000001-00000007", &b"the only copy"[..]), ("00000001-00000008", b"")] {

@@ -30,7 +30,7 @@ fn is_lookup(line: &str) -> bool {
 
 #[test]
 fn the_way_from_a_kill_to_service_opens_no_configuration_and_resolves_no_name() {
-    let cluster = Cluster::start_configured(3, &[PLAIN_CALLS]);
+    let cluster = Cluster::start_in_directory(3).reconfigured(&[PLAIN_CALLS]);
     let guest = Writer::start(&cluster.socket(1), "demo", 1024);
     guest.wait_for(100);
     cluster.csnap(&["snapshot", "create", "demo@a"]);
@@ -83,7 +83,7 @@ fn the_way_from_a_kill_to_service_opens_no_configuration_and_resolves_no_name() 
 /// The two things that are looked for would be seen.
 #[test]
 fn a_configuration_that_is_read_and_a_name_that_is_resolved_are_seen() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let log = cluster.scratch().join("child.log");
     let agent = cluster.pid("n1", "agent_pid");
     let trace = Strace::attach(log, &[agent], TRACED_WITHIN, &["-e", CALLS]).expect("it lives");

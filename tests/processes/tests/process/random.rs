@@ -1,6 +1,6 @@
 //! Random operations on several volumes over real NBD, beside a plain image of each in memory: what is read, of a volume or of
 //! any snapshot, must be what the image has, whatever was snapshotted, cloned, rolled back, resized, flattened or killed in
-//! between. `CSNAP_OPERATIONS` of them, of `CSNAP_OPERATIONS_SEED`.
+//! between. `CSNAP_SCALE` multiplies their number, and `CSNAP_SEED_FIRST` is the seed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use csnap_storage::sim::Rng;
 use super::data::wait_until_detached;
 use super::steps::check_pool;
 use super::volumes::{diff, json, receive, sent};
-use csnap_processes::cluster::{Cluster, number, signal, wait_until};
+use csnap_processes::cluster::{Cluster, scaled, seed, signal, wait_until};
 use csnap_processes::nbd::{Nbd, TRIM, WRITE_ZEROES};
 
 const BLOCK: u64 = 4096;
@@ -432,8 +432,8 @@ impl Random {
 
 #[test]
 fn volumes_and_snapshots_hold_what_their_images_do() {
-    let operations = u64::from(number("CSNAP_OPERATIONS", 20_000));
-    let seed = number("CSNAP_OPERATIONS_SEED", 1);
+    let operations = u64::from(scaled(20_000));
+    let seed = seed();
     println!("seed {seed}");
     let (did, cluster) = (BTreeMap::new(), Cluster::start(1));
     let mut random = Random { cluster, rng: Rng::new(seed.into()), images: Vec::new(), names: 0, did };

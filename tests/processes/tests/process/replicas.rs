@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 
 use csnap_lockd::client::{ClientConfig, Identity, LockClient, Lockds as Reached};
 use csnap_proto::{EventNumber, Name, Secret, SessionId};
@@ -10,7 +10,7 @@ use csnap_storage::sim::Rng;
 use csnap_transport::{Address, Tls, TlsConfig, free_port};
 
 use super::namespaces::Network;
-use csnap_processes::cluster::{binary, signal};
+use csnap_processes::cluster::{binary, signal, spawn_daemon};
 
 /// Who clients are, and what they have a certificate for.
 const CLIENT: &str = "client";
@@ -97,15 +97,12 @@ impl Lockds {
     }
 
     pub(crate) fn start_one(&mut self, seat: usize) {
-        let log = std::fs::File::options().create(true).append(true).open(self.path(seat, "log"));
-        let log = log.expect("a log");
         let mut command = match &self.hosts {
             Some((network, names)) => network.command(names[seat], &binary()),
             None => Command::new(binary()),
         };
-        command.args(["lockd", "--config"]).arg(self.path(seat, "toml"));
-        command.stdin(Stdio::null()).stdout(log.try_clone().expect("a second handle")).stderr(log);
-        self.children[seat] = Some(command.spawn().expect("it starts"));
+        self.children[seat] =
+            Some(spawn_daemon(&mut command, "lockd", &self.path(seat, "toml"), &self.path(seat, "log")));
     }
 
     pub(crate) fn pid(&self, seat: usize) -> u32 {

@@ -12,8 +12,9 @@ use csnap_processes::cluster::{
     Cluster, assert_sound, binary, changed, is_alive, is_stopped, signal, wait_until,
 };
 use csnap_processes::disk::Disk;
+use csnap_processes::guest::stamped;
 use csnap_processes::nbd::{Nbd, WRITE};
-use csnap_processes::writer::{Writer, ms, stamped};
+use csnap_processes::writer::{Writer, ms};
 
 pub(crate) const MIB: usize = 1 << 20;
 

@@ -1,4 +1,4 @@
-//! A replicated cluster of three hosts with TLS, each in a network namespace, and a guest on a fourth. `CSNAP_HOST_FAULTS` is the number
+//! A replicated cluster of three hosts with TLS, each in a network namespace, and a guest on a fourth. `CSNAP_SCALE` multiplies the number
 //! of kills, freezes and partitions.
 
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::install::Hosts;
 use super::namespaces::Cut;
 use super::replicated::{are_well, assert_alike};
-use csnap_processes::cluster::{number, signal, wait_until};
+use csnap_processes::cluster::{scaled, signal, wait_until};
 use csnap_processes::writer::{Writer, summary};
 
 const REPLICAS: [&str; 3] = ["n1", "n2", "n3"];
@@ -68,7 +68,7 @@ fn a_guest_survives_the_faults_of_any_one_host_and_the_loss_of_its_directory() {
         Writer::start_paced(&hosts.run_dir("n4").join("nbd.sock"), "guest", 1024, Duration::from_millis(1));
 
     let mut pauses = [const { Vec::new() }; 3];
-    for turn in 0..number("CSNAP_HOST_FAULTS", 6) as usize {
+    for turn in 0..scaled(6) as usize {
         wait_until_well(&hosts);
         // The guest's next writes then need the server too.
         hosts.csnap("n4", &format!("snapshot create guest@s{turn}")).unwrap();

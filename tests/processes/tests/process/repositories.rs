@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::replicated::{MIB, csnap, health};
 use super::scripts::words;
 use super::user::{set_mode, write_secret};
-use csnap_processes::cluster::{Cluster, number, signal, wait_until};
+use csnap_processes::cluster::{Cluster, scaled, seed, signal, wait_until};
 use csnap_processes::nbd::Nbd;
 
 fn json(cluster: &Cluster, line: &str) -> Value {
@@ -153,14 +153,14 @@ fn a_lost_cluster_is_restored_from_backups_that_were_scheduled_through_failovers
 /// The simulation has a model of the cluster. This checks that the real one reports its changes in the same way.
 #[test]
 fn backups_follow_writes_trims_resizes_rollbacks_and_clones() {
-    let (cluster, rng) = (Cluster::start(1), &mut Rng::new(number("CSNAP_SEED", 1).into()));
+    let (cluster, rng) = (Cluster::start(1), &mut Rng::new(seed().into()));
     let _dir = init(&cluster);
     let (mut volumes, mut taken) =
         (vec!["thin".to_owned(), "in-place".to_owned()], Vec::<(String, String)>::new());
     volumes
         .iter()
         .for_each(|name| drop(csnap(&cluster, &format!("volume create {name} --size 9M --layout {name}"))));
-    for round in 0..number("CSNAP_BACKUPS", 24) {
+    for round in 0..scaled(24) {
         let name = volumes[rng.index(volumes.len())].clone();
         for step in 0..4 {
             let size = json(&cluster, &format!("volume show {name}"))["size_bytes"].as_u64().unwrap();

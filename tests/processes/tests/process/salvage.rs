@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::data::{noise, wait_until_detached};
 use super::volumes::json;
-use csnap_processes::cluster::{Cluster, number, signal, wait_until};
+use csnap_processes::cluster::{Cluster, scaled, signal, wait_until};
 use csnap_processes::nbd::{Nbd, TRIM, WRITE_ZEROES};
 use csnap_processes::programs::{must, path};
 
@@ -192,7 +192,7 @@ impl History {
 
 fn history(seed: u32, steps: usize) -> History {
     println!("seed {seed}");
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     cluster.csnap(&["volume", "delete", "demo", "--now"]);
     let mut history = History {
         cluster,
@@ -220,7 +220,7 @@ const HOLE_IN_JOURNAL: &str =
 
 #[test]
 fn after_an_orderly_stop_thin_volumes_their_snapshots_and_live_volumes_are_exact() {
-    for seed in 0..number("CSNAP_SALVAGES", 4) {
+    for seed in 0..scaled(4) {
         let mut history = history(seed, STEPS);
         let volumes = json(&history.cluster, &["volume", "list"]);
         stop_in_order(&mut history.cluster);
@@ -247,7 +247,7 @@ fn after_an_orderly_stop_thin_volumes_their_snapshots_and_live_volumes_are_exact
 
 #[test]
 fn after_a_crash_what_is_called_exact_is_exact() {
-    for seed in 100..100 + number("CSNAP_SALVAGES", 4) {
+    for seed in 100..100 + scaled(4) {
         let mut history = history(seed, STEPS);
         let _guest = history.pick(false).filter(|_| seed % 4 < 2).map(|volume| history.change(&volume));
         history.cluster.crash();
@@ -293,7 +293,7 @@ fn a_catalogue_that_cannot_be_written_is_not_believed() {
 
 #[test]
 fn salvage_overwrites_nothing_and_leaves_a_running_pool_alone() {
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_in_directory(1);
     let (pool, to) = (cluster.data().join("pool"), cluster.scratch().join("out"));
     let salvage = ["salvage", "--pool", path(&pool), "--to", path(&to)];
     assert!(cluster.refused(1, &salvage).contains("in use"));

@@ -8,7 +8,7 @@ use csnap_processes::programs::{must, path};
 
 #[test]
 fn a_disk_with_large_sectors_keeps_them_wherever_it_goes() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let [image, origin, stream, repository] =
         ["image", "origin", "stream", "nas"].map(|name| cluster.scratch().join(name));
     for disk in [&image, &origin] {

@@ -29,10 +29,7 @@ const ETCD: &str = "[etcd]\nendpoints = [\"127.0.0.1:2379\"]\nprefix = \"/csnap/
 fn both_services_none_and_one_that_is_not_built_in_get_a_line_each() {
     assert!(refused(LOCKD, ETCD).contains("lockd and [etcd] are both set"));
     assert!(refused("", "").contains("set lockd to at least one address, or add an [etcd] table"));
-    // Only some of the tests' builds have etcd.
-    if std::env::var_os("CSNAP_BIN_ETCD").is_none_or(|with_etcd| with_etcd != binary()) {
-        assert!(refused("", ETCD).contains("built without etcd; build it with --features etcd"));
-    }
+    assert!(refused("", ETCD).contains("built without etcd; build it with --features etcd"));
 }
 
 #[test]

@@ -75,7 +75,7 @@ fn a_size_beyond_the_file_system_is_one_clear_line_and_leaves_nothing() {
             );
             (Cluster::start_with_file_size(1, LARGE), 2 * LARGE)
         },
-        |bytes| (Cluster::start(1), bytes),
+        |bytes| (Cluster::start_in_directory(1), bytes),
     );
     let before = heads(&cluster);
     let line = cluster.refused(1, &["volume", "create", "huge", "--size", &bytes.to_string()]);

@@ -1,6 +1,6 @@
 //! `receive`, `volume move` and `restore` are killed, or their pool fills, at each step. A step is a message that the command sends.
 //!
-//! A run tries every `CSNAP_STEP_STRIDE`th step, from a random one on. Needs root.
+//! A run tries every twelfth step, or more with `CSNAP_SCALE`, from a random one on. Needs root.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use super::data::noise;
 use super::install::Hosts;
 use super::scripts::words;
 use super::user::write_secret;
-use csnap_processes::cluster::{binary, number, signal, wait_until};
+use csnap_processes::cluster::{binary, scaled, signal, wait_until};
 use csnap_processes::disk::Disk;
 use csnap_processes::programs::{must, path};
 
@@ -159,7 +159,7 @@ impl Site {
 
 /// Calls `round` for each fault and step, until the command has no such step.
 fn at_each_step(mut round: impl FnMut(Fault, u32) -> bool) {
-    let stride = number("CSNAP_STEP_STRIDE", 12);
+    let stride = 12_u32.div_ceil(scaled(1));
     for fault in [Fault::Kill, Fault::Fill] {
         let steps = (1 + std::process::id() % stride..).step_by(stride as usize);
         let rounds =

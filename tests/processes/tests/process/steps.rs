@@ -20,7 +20,7 @@ use csnap_proto::message::volume::{Attach, Identify, ToServer};
 use csnap_proto::{Frame, InstanceId, Name, RequestId, Secret, SessionId, Target, Term};
 
 use csnap_processes::cluster::{Cluster, Server, is_alive, is_stopped, signal, wait_until};
-use csnap_processes::guest::Story;
+use csnap_processes::story::Story;
 use csnap_processes::strace::{ESTABLISHED, LISTENING, PLAIN_CALLS, Strace, tcp_sockets};
 
 /// The frozen agent must not have killed its server a moment before it was frozen.
@@ -160,7 +160,7 @@ fn numbered(pool: &Path, term: u64, prefix: &str) -> Vec<u64> {
 
 /// Three nodes; the guest is on the one that never serves, so that its agent is never frozen.
 fn start() -> Cluster {
-    let cluster = Cluster::start_configured(3, &[PLAIN_CALLS, PATIENT_PINGS]);
+    let cluster = Cluster::start_in_directory(3).reconfigured(&[PLAIN_CALLS, PATIENT_PINGS]);
     wait_until("n3 takes its priority", || cluster.run(&["node", "priority", "n3", "0"]).status.success());
     let server = cluster.server();
     if server.node == "n3" {
@@ -313,7 +313,7 @@ fn ask(port: u16, snapshot: &str) -> TcpStream {
 /// The pool is undamaged after all that.
 pub(crate) fn check_pool(mut cluster: Cluster) {
     cluster.down();
-    let pool = cluster.data().join("pool");
+    let pool = cluster.stopped_pool();
     println!(
         "{}",
         cluster.csnap(&["check", "--pool", pool.to_str().expect("temporary directories are text")])
@@ -333,11 +333,11 @@ fn a_server_frozen_at_each_step_of_the_write_path_changes_nothing_and_ends() {
         story.burst(false);
         let at = Places::of(&cluster, &server);
         let trap = lay_trap(&cluster, step, &at);
-        let flying = story.begin_burst();
+        story.begin_burst();
         wait_until(&format!("the server is stopped: {}", step.name), || trap.has_stopped());
         let frozen = Frozen { node: &server.node, step, at: &at, snapshot: story.newest() };
         outlive(&cluster, &frozen, trap, &mut tried);
-        story.end_burst(flying, false);
+        story.end_burst(false);
         story.forget_oldest();
         story.verify();
     }
@@ -389,11 +389,11 @@ fn a_server_frozen_at_each_step_of_its_takeover_changes_nothing_and_ends() {
         let at = Places { pid, term: server.term + 1, ..Places::of(&cluster, &server) };
         let trap = lay_trap(&cluster, step, &at);
         signal(server.pid, "KILL");
-        let flying = story.begin_burst();
+        story.begin_burst();
         wait_until(&format!("the successor is stopped: {}", step.name), || trap.has_stopped());
         let frozen = Frozen { node: next, step, at: &at, snapshot: story.newest() };
         outlive(&cluster, &frozen, trap, &mut tried);
-        story.end_burst(flying, false);
+        story.end_burst(false);
         story.verify();
         // A node whose takeovers fail again and again rests between them: it serves once, and the other one is next.
         cluster.csnap(&["server", "move", next]);

@@ -40,7 +40,7 @@ fn health_is_unknown_to_a_user_who_may_not_ask() {
 
 #[test]
 fn a_lack_of_descriptors_is_no_damage() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     ask(&cluster, "volume create v --size 8M --layout thin");
     let mut disk = Nbd::must_open(&cluster.socket(1), "v");
     for nth in 0..70 {

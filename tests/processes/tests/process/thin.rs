@@ -7,10 +7,11 @@ use std::process::{Command, Stdio};
 use super::steps::check_pool;
 use super::volumes::{diff, filled, json, same};
 use csnap_processes::cluster::{Cluster, signal, wait_until};
+use csnap_processes::guest::stamped;
 use csnap_processes::nbd::{ERR_POLICY, Nbd};
 use csnap_processes::programs::{must, path};
 use csnap_processes::strace::Strace;
-use csnap_processes::writer::{Writer, ms, stamped};
+use csnap_processes::writer::{Writer, ms};
 
 const BLOCK: u64 = 4096;
 const MIB: u64 = 1 << 20;
@@ -110,7 +111,11 @@ fn a_diff_goes_through_clones_of_clones() {
     assert!(line.contains("are unrelated"), "{line}");
     let _guest = Nbd::must_open(&cluster.socket(1), "child");
     let told = cluster.run(&["diff", "image@v1", "child"]).stderr;
-    assert!(String::from_utf8_lossy(&told).contains("unflushed writes may be missing"));
+    // A replicated pool has a note of every write that the server has not heard of.
+    assert_eq!(
+        String::from_utf8_lossy(&told).contains("unflushed writes may be missing"),
+        !cluster.is_replicated()
+    );
 }
 
 #[test]
@@ -357,7 +362,7 @@ fn snapshots_hold_what_was_data_and_no_holes() {
 
 #[test]
 fn an_idle_reader_of_a_snapshot_that_is_gone_holds_no_space() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let image = filled(&cluster, "image", 8);
     cluster.csnap(&["volume", "create", "v", "--layout", "thin", "--from", path(&image)]);
     cluster.csnap(&["snapshot", "create", "v@a"]);
@@ -388,7 +393,7 @@ fn no_command_hides_writes_that_were_lost_with_an_exporter() {
 }
 
 fn lose_writes_with_the_exporter(meanwhile: fn(&Cluster)) {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     cluster.csnap(&["volume", "create", "v", "--layout", "thin", "--size", "8M"]);
     cluster.csnap(&["snapshot", "create", "v@a"]);
     let mut disk = Nbd::must_open(&cluster.socket(1), "v");
@@ -433,7 +438,7 @@ fn a_grown_clone_reads_and_writes_the_chunk_in_which_its_parent_ends() {
 
 #[test]
 fn a_log_after_a_snapshot_is_copied_ahead_by_at_most_a_mebibyte() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let image = filled(&cluster, "image", 8);
     for layout in ["thin", "in-place"] {
         cluster.csnap(&["volume", "create", layout, "--layout", layout, "--from", path(&image)]);
@@ -456,14 +461,14 @@ fn a_log_after_a_snapshot_is_copied_ahead_by_at_most_a_mebibyte() {
 
 #[test]
 fn a_log_is_copied_ahead_from_several_layers() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let image = filled(&cluster, "image", 4);
     cluster.csnap(&["volume", "create", "v", "--layout", "thin", "--from", path(&image)]);
     cluster.csnap(&["snapshot", "create", "v@1"]);
     let (mut guest, mut expected) = (Nbd::must_open(&cluster.socket(1), "v"), std::fs::read(&image).unwrap());
     for nth in [2, 3] {
         for (block, at) in expected.chunks_mut(4096).zip((0..).step_by(4096)).step_by(nth) {
-            block.copy_from_slice(&csnap_processes::writer::stamped(at, nth as u64));
+            block.copy_from_slice(&csnap_processes::guest::stamped(at, nth as u64));
             assert_eq!(guest.write(at, block), 0);
         }
         cluster.csnap(&["snapshot", "create", &format!("v@{nth}")]);

@@ -122,7 +122,7 @@ fn counts_that_were_lowered_meanwhile_prune_nothing_that_comes_back() {
 
 #[test]
 fn snapshots_outlive_their_volume_and_take_it_along() {
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_in_directory(1);
     let [a, b, lost] = [1, 2, 3].map(|seed| noise(seed, 1 << 20));
     for layout in ["thin", "in-place"] {
         ask(&cluster, &format!("volume create v --size 1M --layout {layout}"));

@@ -24,7 +24,7 @@ fn truncate(file: &Path, bytes: u64) {
 
 #[test]
 fn the_lost_end_of_a_file_fails_for_every_reader_until_the_file_is_restored() {
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_in_directory(1);
     let names = ["cut", "emptied", "removed", "plain"];
     let mut files: Vec<_> = names[..3].iter().map(|name| create(&cluster, name)).collect();
     cluster.csnap(&["volume", "create", "plain", "--size", "8M", "--layout", "thin"]);
@@ -67,7 +67,7 @@ fn the_lost_end_of_a_file_fails_for_every_reader_until_the_file_is_restored() {
 
 #[test]
 fn a_layer_that_is_older_than_a_growth_is_not_taken_for_truncated() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let (layer, mut before) = (create(&cluster, "vm"), Nbd::must_open(&cluster.socket(1), "vm"));
     assert_eq!(before.write(0, &[7; 4096]), 0);
     cluster.csnap(&["volume", "resize", "vm", "--size", "16M"]);
@@ -84,7 +84,7 @@ fn a_layer_that_is_older_than_a_growth_is_not_taken_for_truncated() {
 
 #[test]
 fn a_damaged_redo_file_counts_as_lost_writes() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let _guests = ["intact", "older", "damaged"].map(|name| {
         create(&cluster, name);
         let mut disk = Nbd::must_open(&cluster.socket(1), &format!("{name}+reconnect"));

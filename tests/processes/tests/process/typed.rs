@@ -19,7 +19,7 @@ fn stderr(cluster: &Cluster, arguments: &[&str]) -> String {
 
 #[test]
 fn a_size_means_what_it_says() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     cluster.csnap(&["volume", "create", "v", "--size", "100GiB"]);
     for (size, bytes, note) in [
         ("+10G", 110 << 30, ""),

@@ -96,7 +96,7 @@ fn interrupt_rollback(cluster: &Cluster, to: &str) {
 
 #[test]
 fn a_guest_waits_while_its_in_place_volume_is_rolled_back_and_never_reads_half_of_it() {
-    let cluster = Cluster::start(2);
+    let cluster = Cluster::start_in_directory(2);
     let (first, second) = (filled(&cluster, "first", 128), filled(&cluster, "second", 128));
     let last_block = |image: &Path| std::fs::read(image).expect("ours").split_off((128 << 20) - 4096);
     cluster.csnap(&["volume", "create", "old", "--layout", "in-place", "--from", path(&first)]);
@@ -145,7 +145,7 @@ fn a_guest_waits_while_its_in_place_volume_is_rolled_back_and_never_reads_half_o
 
 #[test]
 fn a_volume_is_rolled_back_also_when_the_command_dies_half_way() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_in_directory(1);
     let (first, second) = (filled(&cluster, "first", 192), filled(&cluster, "second", 192));
     cluster.csnap(&["volume", "create", "v", "--layout", "in-place", "--from", path(&first)]);
     cluster.csnap(&["snapshot", "create", "v@good"]);
@@ -211,7 +211,7 @@ fn images_and_snapshots_become_volumes() {
 
 #[test]
 fn no_command_fills_the_lost_end_of_a_truncated_volume_with_zeros() {
-    let (cluster, image) = (Cluster::start(1), tempfile::NamedTempFile::new().unwrap());
+    let (cluster, image) = (Cluster::start_in_directory(1), tempfile::NamedTempFile::new().unwrap());
     std::fs::write(&image, vec![7; 3 * MIB as usize]).unwrap();
     let from = image.path().to_str().unwrap();
     cluster.csnap(&["volume", "create", "v", "--from", from, "--format", "raw", "--layout", "in-place"]);
@@ -386,7 +386,7 @@ fn a_volume_is_sent_to_another_pool_and_then_what_changed() {
 fn changes_cost_what_changed_and_a_killed_receive_goes_on_to_the_same_hash() {
     const CHUNK: u64 = 16 << 10;
     const SIZE: u64 = 200 * MIB;
-    let (here, there) = (Cluster::start(1), Cluster::start(1));
+    let (here, there) = (Cluster::start_in_directory(1), Cluster::start_in_directory(1));
     let image = filled(&here, "image", (SIZE / MIB) as usize);
     here.csnap(&["volume", "create", "v", "--layout", "thin", "--chunk", "16K", "--from", path(&image)]);
     here.csnap(&["snapshot", "create", "v@a"]);

@@ -1,10 +1,9 @@
 //! A lockd and two agents, each with its own mount of one shared pool.
 
-use std::fs::File;
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Command, Output};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
@@ -13,7 +12,7 @@ use csnap_storage::pool::PoolStorage;
 use serde_json::Value;
 
 use super::remote::Remote;
-use csnap_processes::cluster::{assert_sound, binary, is_alive, signal};
+use csnap_processes::cluster::{assert_sound, binary, is_alive, signal, spawn_daemon};
 use csnap_processes::nbd::Nbd;
 
 /// Long enough for an emulated processor.
@@ -27,8 +26,8 @@ pub(crate) fn mounts(variable: &str) -> [PathBuf; 2] {
     if let Some(pool) = std::env::var_os("CSNAP_RADOS") {
         return [pool.clone().into(), pool.into()];
     }
-    let both =
-        std::env::var(variable).unwrap_or_else(|_| panic!("{variable} is not set: run ./test --systems"));
+    let both = std::env::var(variable)
+        .unwrap_or_else(|_| panic!("{variable} is not set: run a suite such as ./test btrfs"));
     let (first, second) = both.split_once(':').expect("DIR1:DIR2");
     [first.into(), second.into()]
 }
@@ -128,11 +127,13 @@ impl Pair {
             return remote.start_agent(&home, config);
         }
         std::fs::write(home.join("config.toml"), config).expect("a configuration");
-        let log = File::create(home.join("log")).expect("a log");
         let mut command = Command::new(binary());
-        command.args([kind, "--config"]).arg(home.join("config.toml")).process_group(0);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        self.daemons.push(command.spawn().expect("the binary starts"));
+        self.daemons.push(spawn_daemon(
+            command.process_group(0),
+            kind,
+            &home.join("config.toml"),
+            &home.join("log"),
+        ));
     }
 
     /// Waits until one node serves, the other could take over, and both export.

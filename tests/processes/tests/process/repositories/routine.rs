@@ -43,7 +43,7 @@ fn the_scheduled_verification_finds_damage_and_health_shows_it() {
 
 #[test]
 fn the_backups_of_a_deleted_volume_expire_but_not_those_that_a_copy_of_the_pool_lacks() {
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_in_directory(1);
     let _dir = init(&cluster);
     run_all(
         &cluster,
