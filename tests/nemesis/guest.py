@@ -1,4 +1,4 @@
-"""A guest that checks every read, of its volume and of its snapshots, against a model.
+"""The verifying guest. `Image` checks every read against a model; `Guest` and `Writer` make the requests.
 
 Its exporter never crashes, so a read must return the last acknowledged write, flushed or not. The model also tracks flushes, to say
 in a failure which of the two was lost.
@@ -10,12 +10,14 @@ import struct
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
 import nbd  # type: ignore[import-not-found, import-untyped, unused-ignore]
-from harness import Failure, log
+from harness import Failure, Harness, log
 from launcher import Cluster
 
 BLOCK_BYTES = 4096
@@ -39,6 +41,14 @@ def describe(data: bytes) -> str:
     return f"write {write} to block {block}" if write else "zeros"
 
 
+def connect(socket: Path, export: str) -> Any:
+    disk = nbd.NBD()
+    disk.add_meta_context("base:allocation")
+    disk.set_export_name(export)
+    disk.connect_unix(str(socket))
+    return disk
+
+
 @dataclass
 class Image:
     """An open volume or snapshot. `writes` has the number of each block's last write, or 0 for zeros."""
@@ -47,6 +57,17 @@ class Image:
     disk: Any
     writes: list[int]
     flushed: list[int] = field(default_factory=list)
+
+    def write(self, first: int, count: int, number: int, is_fua: bool = False) -> None:
+        data = b"".join(content(block, number) for block in range(first, first + count))
+        self.disk.pwrite(data, first * BLOCK_BYTES, nbd.CMD_FLAG_FUA if is_fua else 0)
+        self.writes[first : first + count] = [number] * count
+        if is_fua:
+            self.flushed[first : first + count] = [number] * count
+
+    def flush(self) -> None:
+        self.disk.flush()
+        self.flushed = self.writes.copy()
 
     def check_read(self, first: int, count: int) -> None:
         data = self.disk.pread(count * BLOCK_BYTES, first * BLOCK_BYTES)
@@ -91,11 +112,7 @@ class Guest(threading.Thread):
         self.submit(Guest.fill)
 
     def open(self, name: str, writes: list[int]) -> Image:
-        disk = nbd.NBD()
-        disk.add_meta_context("base:allocation")
-        disk.set_export_name(name)
-        disk.connect_unix(str(self.socket))
-        return Image(name, disk, writes.copy(), writes.copy())
+        return Image(name, connect(self.socket, name), writes.copy(), writes.copy())
 
     def submit(self, job: Callable[["Guest"], None]) -> threading.Event:
         """The event is set when the job has succeeded."""
@@ -135,19 +152,14 @@ class Guest(threading.Thread):
 
     def write(self, first: int, count: int, is_fua: bool = False) -> None:
         self.last_write += 1
-        data = b"".join(content(block, self.last_write) for block in range(first, first + count))
-        self.volume.disk.pwrite(data, first * BLOCK_BYTES, nbd.CMD_FLAG_FUA if is_fua else 0)
-        self.volume.writes[first : first + count] = [self.last_write] * count
-        if is_fua:
-            self.volume.flushed[first : first + count] = [self.last_write] * count
+        self.volume.write(first, count, self.last_write, is_fua)
 
     def zero(self, first: int, count: int) -> None:
         self.volume.disk.zero(count * BLOCK_BYTES, first * BLOCK_BYTES)
         self.volume.writes[first : first + count] = [0] * count
 
     def flush(self) -> None:
-        self.volume.disk.flush()
-        self.volume.flushed = self.volume.writes.copy()
+        self.volume.flush()
 
     def take_snapshot(self) -> None:
         """A command may give up during an outage, and so may an attachment. Neither is a guest's request."""
@@ -198,6 +210,65 @@ class Guest(threading.Thread):
         guest.socket, guest.is_done = self.cluster.dir / node / "nbd.sock", False
         guest.volume, *guest.snapshots = (guest.open(image.name, image.writes) for image in [self.volume, *self.snapshots])
         return guest
+
+
+class Writer(threading.Thread):
+    """Writes one block after another, and times the answers. It may die with its host, and flushes only if it is told to."""
+
+    def __init__(self, harness: Harness, socket: Path, volume: str, flushes: bool = False) -> None:
+        super().__init__(daemon=True)
+        self.harness, self.volume, self.flushes = harness, volume, flushes
+        self.image = Image(volume, connect(socket, volume), [0] * BLOCKS_PER_MIB, [0] * BLOCKS_PER_MIB)
+        self.answered, self.longest_seconds, self.is_done = 0, 0.0, False
+        self.start()
+        self.expect_progress()
+
+    def run(self) -> None:
+        try:
+            while not self.is_done:
+                began, number = time.monotonic(), self.answered + 1
+                self.image.write(number % BLOCKS_PER_MIB, 1, number)
+                self.answered = number
+                if self.flushes and number % 8 == 0:
+                    self.image.flush()
+                    self.image.check_read(random.randrange(BLOCKS_PER_MIB), 1)
+                self.longest_seconds = max(self.longest_seconds, time.monotonic() - began)
+                time.sleep(0.005)
+        except nbd.Error as error:
+            log(f"the writer of {self.volume} has ended: {error}")
+        except Failure as failure:
+            self.harness.guest_failures.append(str(failure))
+
+    def expect_progress(self) -> None:
+        wanted = self.answered + 20
+        self.harness.wait_until(f"{self.volume} is served", lambda: self.answered >= wanted)
+
+    def finish(self) -> float:
+        """For a writer that must have had no error. Returns its longest pause."""
+        self.expect_progress()
+        self.is_done = True
+        self.join()
+        self.image.check_all()
+        self.image.disk.shutdown()
+        return self.longest_seconds
+
+    def check(self, socket: Path) -> None:
+        """Reads the volume through `socket` once the writer has died. The last write may have happened without an answer."""
+        self.join()
+
+        def attaches() -> bool:
+            with suppress(nbd.Error):
+                self.image.disk = connect(socket, self.volume)
+                return True
+            return False
+
+        self.harness.wait_until(f"{self.volume} is attached again", attaches)
+        number = self.answered + 1
+        block = number % BLOCKS_PER_MIB
+        if self.image.disk.pread(BLOCK_BYTES, block * BLOCK_BYTES) == content(block, number):
+            self.image.writes[block] = number
+        self.image.check_all()
+        self.image.disk.shutdown()
 
 
 class Guests:

@@ -67,6 +67,9 @@ class Machine(Cluster):
     def path(self, path: str) -> Path:
         return Path(f"/proc/{self.pid}/root") / path
 
+    def nbd_socket(self) -> Path:
+        return self.path("run/csnap/nbd.sock")
+
     def inside(self, *words: str | Path) -> list[str]:
         return ["nsenter", "-t", str(self.pid), "-m", "-n", "-p", "-r", "-w", "env", "-i", "-C", "/srv", "PATH=/usr/sbin:/usr/bin", *map(str, words)]
 
