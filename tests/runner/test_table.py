@@ -12,7 +12,7 @@ from choice import concerned, find_changes, fitting, git
 from table import SUITES, TOOLS, TOP, matches
 
 TRACKED = [path for path in git(TOP, "ls-files", "--cached", "--others", "--exclude-standard") if (TOP / path).exists()]
-# The least that CI has left after the lint and ./test.
+# The least that .ci/run gives to the suites.
 CI_SECONDS = 600
 
 
