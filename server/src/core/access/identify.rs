@@ -257,9 +257,6 @@ impl Access {
         );
         if self.connections.get(conn).is_some_and(|connection| connection.is_of_last_release) {
             turn.send(conn, RequestId(0), FromServer::AnswersUnmapped);
-            if attached.writes().is_some() && turn.capabilities().keeps_notes() {
-                turn.send(conn, RequestId(0), FromServer::AdoptsNotes);
-            }
         }
         let limit = attached.writes().map(|volume| turn.state().policies().limit(volume));
         if let Some(limit) = limit.filter(|limit| *limit != Limit::NONE) {
