@@ -34,6 +34,7 @@ use futures_util::future::OptionFuture;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
+use super::claims::Claims;
 use super::files::{allow_search, create_dir, make_dir, node_name, write};
 use crate::args;
 
@@ -105,6 +106,16 @@ struct Remembered {
     store_ports: Vec<u16>,
 }
 
+impl Remembered {
+    /// The ports that replicas record for each other, with the role of each.
+    fn group_ports(&self) -> impl Iterator<Item = (String, u16)> {
+        let of = |role: &'static str, ports: &Vec<u16>| {
+            (1..).map(move |i| format!("{role}{i}")).zip(ports.clone())
+        };
+        of("lockd", &self.peer_ports).chain(of("store", &self.store_ports))
+    }
+}
+
 /// A prepared directory, held by this process.
 pub(super) struct Layout {
     pub(super) dir: PathBuf,
@@ -114,6 +125,7 @@ pub(super) struct Layout {
     pub(super) nodes: Vec<NodeDir>,
     remembered: Remembered,
     _lock: File,
+    _claims: Claims,
 }
 
 impl Layout {
@@ -123,6 +135,8 @@ impl Layout {
         let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
         let lock = take(&dir)?;
         let mut remembered = read_remembered(&dir.join("up.toml"))?;
+        let mut claims = Claims::default();
+        claims.add(&dir, remembered.group_ports())?;
         let pool = choose_pool(&dir, up, &mut remembered)?;
         if let Some(pool) = &pool {
             pool::create_unless_present(pool).await?;
@@ -132,11 +146,13 @@ impl Layout {
         let held = OptionFuture::from(up.nbd.0.map(hold_address)).await.transpose()?;
         let nbd = held.as_ref().map(TcpListener::local_addr).transpose()?;
         let lockds = choose_lockds(&dir, up.nodes, &mut remembered)?;
+        claims.add(&dir, remembered.group_ports())?;
         let (stores, pool) = match pool {
             Some(pool) => (Vec::new(), pool),
             None => super::stores::prepare(&dir, &remembered.store_ports)?,
         };
-        let mut layout = Self { dir, pool, stores, lockds, nodes: Vec::new(), remembered, _lock: lock };
+        let mut layout =
+            Self { dir, pool, stores, lockds, nodes: Vec::new(), remembered, _lock: lock, _claims: claims };
         layout.write_lockds()?;
         for i in 1..=up.nodes {
             let node = layout.prepare_node(i, nbd.filter(|_| i == 1))?;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use csnap_processes::cluster::{Cluster, binary, changed, is_alive, lockd_pid, signal, wait_until};
 use csnap_processes::fio::Fio;
 use csnap_processes::nbd::Nbd;
+use csnap_processes::programs::{must, path};
 use csnap_processes::story::Story;
 use csnap_processes::writer::{FLUSH_EVERY, Writer, ms};
 
@@ -224,6 +225,23 @@ fn a_second_cluster_is_refused_a_pool_that_is_served() {
         second.args(["up", "--nbd", "none", "--pool"]).arg(cluster.data().join("pool")).output().unwrap();
     assert!(String::from_utf8_lossy(&second.stderr).contains("is in use; stop the agents"), "{second:?}");
     assert_eq!(cluster.server().term, term);
+}
+
+#[test]
+fn a_copy_of_a_directory_with_replicas_runs_only_while_its_original_does_not() {
+    let (mut original, mut copy) = (Cluster::start(3), Cluster::new(3, Vec::new()));
+    original.down();
+    must("cp", &["-a", path(&original.data()), path(&copy.data())]);
+    original.up();
+    let mut beside = Command::new("timeout");
+    let beside = beside.arg("20").arg(binary()).arg("--dir").arg(copy.data()).args(["up", "--nbd", "none"]);
+    let error = String::from_utf8(beside.output().unwrap().stderr).unwrap();
+    assert!(error.contains("another csnap up runs a copy"), "{error}");
+    original.csnap(&["volume", "create", "later", "--size", "1M"]);
+    original.down();
+    copy.up();
+    let volumes = copy.csnap(&["volume", "list"]);
+    assert!(volumes.contains("demo") && !volumes.contains("later"), "{volumes}");
 }
 
 #[test]
