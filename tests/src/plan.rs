@@ -5,7 +5,7 @@ mod stores;
 use std::time::Duration;
 
 use csnap_lockd::replica::Timing;
-use csnap_proto::PoolId;
+use csnap_proto::{Features, PoolId};
 use csnap_server::term::PoolToml;
 use csnap_storage::Capabilities;
 use csnap_storage::sim::{Caching, OperationKind, Rng};
@@ -301,6 +301,8 @@ pub struct Plan {
     pub drain_timeout: Duration,
     /// The pool.
     pub pool: PoolToml,
+    /// The features that a writer finds in `pool.toml` when it attaches.
+    pub listed_features: Features,
     /// Whether the pool has been upgraded to merge layers.
     pub merges: bool,
     /// Whether the pool records owners. See [`Plan::with_owners`].
@@ -393,6 +395,7 @@ impl Plan {
         capabilities.fence = pool.shared && multi.is_empty() && Rng::new(seed ^ 0x0066_656e_6365).chance(0.6);
         Self {
             seed,
+            listed_features: Features::STANDARD,
             merges: !seed.is_multiple_of(5),
             has_owners: false,
             capabilities,

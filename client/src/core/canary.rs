@@ -47,6 +47,8 @@ pub enum Canary {
     DropNotesEarly,
     /// Zero chunks that only a note knows to be in the layer.
     ZeroOverNotes,
+    /// Leave notes in a pool that does not list their feature.
+    NoteInAnyPool,
 }
 
 /// The one rule that is broken: none, outside tests.

@@ -81,8 +81,8 @@ const PUT_OFF: Duration = Duration::from_millis(100);
 /// One attachment.
 #[derive(Debug)]
 pub struct ClientCore {
-    /// The server might not adopt notes, so each copy-up is committed before it is answered.
-    forgoes_notes: bool,
+    /// Every server that can take over adopts notes. Otherwise each copy-up is committed before it is answered.
+    are_notes_adopted: bool,
     config: CoreConfig,
     link: Link,
     renewal: Renewal,
@@ -187,7 +187,7 @@ impl ClientCore {
         let locks = matches!(config.attach, Attach::LockingSnapshot(_));
         let reads = Reads::new(locks, config.unique_cache_bytes);
         Self {
-            forgoes_notes: false,
+            are_notes_adopted: false,
             config,
             link: Link::New,
             renewal: Renewal::default(),

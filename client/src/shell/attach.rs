@@ -8,7 +8,7 @@ use csnap_pool::term::open_pool;
 use csnap_proto::limits::CONNECTIONS_MAX;
 use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::message::volume::{Attach, Geometry, Head};
-use csnap_proto::{Descriptors, Features, InstanceId, Secret, SessionId, Target, VolumeId, redo};
+use csnap_proto::{Descriptors, InstanceId, Secret, SessionId, Target, VolumeId, redo};
 use csnap_storage::pool::PoolStorage;
 use csnap_storage::posix::boot_id;
 use csnap_storage::{Storage, Writer};
@@ -93,8 +93,12 @@ async fn attach_once(
         .wait_for(|state| state.ended.clone().map(Err).or_else(|| state.attached.clone().map(Ok)))
         .await?;
     config.check_size(&geometry)?;
-    if writes && keeps_notes && !Box::pin(has_baseline(&pool)).await {
-        shared.lock().core.forgo_notes();
+    // A writer that cannot read the pool's settings does without notes.
+    if writes
+        && keeps_notes
+        && let Ok(opened) = Box::pin(open_pool(&pool)).await
+    {
+        shared.lock().core.on_pool_features(opened.toml.features);
     }
     if let Some(dir) = config.redo.as_ref().filter(|_| writes && matches!(geometry.head, Head::Thin { .. })) {
         open_redo(&shared, dir, config.instance, geometry.volume, keeps_notes)?;
@@ -109,11 +113,6 @@ async fn attach_once(
     shared.files.open(&geometry, writes.then_some(&writer), pause).await?;
     unreleased.0 = None;
     Ok((shared, geometry))
-}
-
-/// A server of 0.5 adopts notes only in a pool with these features. A pool whose settings cannot be read counts as lacking them.
-async fn has_baseline(storage: &PoolStorage) -> bool {
-    open_pool(storage).await.is_ok_and(|pool| pool.toml.features.contains(Features::BASELINE))
 }
 
 fn core_config(config: &ClientConfig, attach: Attach, keeps_notes: bool) -> Result<CoreConfig, RequestError> {

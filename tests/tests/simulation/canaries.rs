@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use csnap_client::core::{Canaries as ClientCanaries, Canary as ClientCanary};
+use csnap_proto::Feature;
 use csnap_server::core::canary::{Broken, Canary as CoreCanary};
 use csnap_server::term::canary::{Canaries as TermCanaries, Canary as TermCanary};
 use csnap_storage::sim::{Caching, OperationKind};
@@ -155,6 +156,36 @@ fn noting(plan: Plan) -> Plan {
 #[test]
 fn canary_end_a_session_without_adopting_its_notes() {
     is_caught(1, "ignore notes", &core(CoreCanary::IgnoreNotes), noting);
+}
+
+/// A pool on which `csnap pool upgrade` has not run, with servers of 0.5, which ignore the notes in such a pool.
+fn awaiting_upgrade(plan: Plan) -> Plan {
+    let mut plan = noting(plan);
+    plan.listed_features = plan.listed_features.without(Feature::Notes.into());
+    plan.canaries.core = Broken::rule(CoreCanary::IgnoreNotes);
+    plan
+}
+
+#[test]
+fn servers_that_ignore_notes_lose_no_write_in_a_pool_that_lacks_their_feature() {
+    let shape = |plan: Plan| match plan.seed % 3 {
+        0 => Plan {
+            faults: vec![Fault::KillExporter, Fault::KillServer],
+            ..awaiting_upgrade(plan).replicated()
+        },
+        _ => awaiting_upgrade(plan),
+    };
+    let report = campaign::run(1..1 + crate::number("CSNAP_SEEDS", 9), 1, shape);
+    assert!(report.failures.is_empty(), "{:?}", report.failures);
+}
+
+#[test]
+fn canary_leave_notes_in_a_pool_that_lacks_their_feature() {
+    let canaries = Canaries {
+        client: ClientCanaries::rule(ClientCanary::NoteInAnyPool),
+        ..core(CoreCanary::IgnoreNotes)
+    };
+    is_caught(1, "note in any pool", &canaries, awaiting_upgrade);
 }
 
 #[test]

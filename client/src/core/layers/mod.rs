@@ -294,7 +294,7 @@ impl ClientCore {
             return;
         }
         let skips_rest = self.config.canaries.breaks(Canary::RaiseWithoutRest);
-        let may_note = self.keeps_notes() && !self.forgoes_notes;
+        let may_note = self.keeps_notes() && self.are_notes_adopted;
         let layers = self.layers();
         let (chunk, own) = (layers.chunk, Place::Layer(layer));
         let range = chunk.covering(offset, len);

@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! - every chunk of an answered write is committed, or lies in a note;
+//! - a note is left only in a pool whose every server adopts it;
 //! - a note is dropped only after its chunks are committed, and before their epoch or the session ends;
 //! - no chunk is zeroed while it depends on a note, because that may remove the note.
 
@@ -12,7 +13,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-use csnap_proto::{ChunkRange, Time};
+use csnap_proto::{ChunkRange, Features, Time};
 
 use super::Layers;
 use crate::core::{Canary, ClientCore, IoFor, IoId, IoOp, Op, Output, RequestKey};
@@ -65,9 +66,11 @@ impl Layers {
 }
 
 impl ClientCore {
-    /// For a pool whose server might ignore the notes of a fenced writer. Call it before the first request.
-    pub fn forgo_notes(&mut self) {
-        self.forgoes_notes = true;
+    /// Takes the features that `pool.toml` lists. Until then, and without the baseline, this writer leaves no notes, because a server of
+    /// 0.5 that takes over such a pool would ignore them.
+    pub fn on_pool_features(&mut self, listed: Features) {
+        self.are_notes_adopted =
+            listed.contains(Features::BASELINE) || self.config.canaries.breaks(Canary::NoteInAnyPool);
     }
 
     /// Whether an answered write is durable, and known to be in its layer, without a flush.

@@ -329,10 +329,11 @@ impl ExporterProc {
             keeps_notes: sim.plan.are_writes_durable(),
             canaries: sim.plan.canaries.client,
         };
-        let number = what.number;
+        let (number, mut core) = (what.number, ClientCore::new(config));
+        core.on_pool_features(sim.plan.listed_features);
         let attachment = Attachment {
             what,
-            core: ClientCore::new(config),
+            core,
             stage: Stage::Attaching,
             error: None,
             geometry: None,
