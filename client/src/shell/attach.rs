@@ -9,7 +9,6 @@ use csnap_proto::limits::CONNECTIONS_MAX;
 use csnap_proto::message::operate::RefusalKind;
 use csnap_proto::message::volume::{Attach, Geometry, Head};
 use csnap_proto::{Descriptors, InstanceId, Secret, SessionId, Target, VolumeId, redo};
-use csnap_storage::pool::PoolStorage;
 use csnap_storage::posix::boot_id;
 use csnap_storage::{Storage, Writer};
 use csnap_transport::os::draw;
