@@ -28,13 +28,13 @@ use csnap_host::machine::tell::tell_once;
 use csnap_lockd::client::Lockds;
 use csnap_lockd::shell::LockdConfig;
 use csnap_nbd::shell::listen::percent_encoded;
-use csnap_proto::{Name, Target};
+use csnap_proto::{ClusterId, Name, Target};
 use csnap_transport::{Address, SOCKET_PATH_BYTES_MAX, config_file, free_port};
 use futures_util::future::OptionFuture;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use super::claims::Claims;
+use super::claim::Claim;
 use super::files::{allow_search, create_dir, make_dir, node_name, write};
 use crate::args;
 
@@ -106,16 +106,6 @@ struct Remembered {
     store_ports: Vec<u16>,
 }
 
-impl Remembered {
-    /// The ports that replicas record for each other, with the role of each.
-    fn group_ports(&self) -> impl Iterator<Item = (String, u16)> {
-        let of = |role: &'static str, ports: &Vec<u16>| {
-            (1..).map(move |i| format!("{role}{i}")).zip(ports.clone())
-        };
-        of("lockd", &self.peer_ports).chain(of("store", &self.store_ports))
-    }
-}
-
 /// A prepared directory, held by this process.
 pub(super) struct Layout {
     pub(super) dir: PathBuf,
@@ -125,7 +115,7 @@ pub(super) struct Layout {
     pub(super) nodes: Vec<NodeDir>,
     remembered: Remembered,
     _lock: File,
-    _claims: Claims,
+    claim: Option<Claim>,
 }
 
 impl Layout {
@@ -135,8 +125,11 @@ impl Layout {
         let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
         let lock = take(&dir)?;
         let mut remembered = read_remembered(&dir.join("up.toml"))?;
-        let mut claims = Claims::default();
-        claims.add(&dir, remembered.group_ports())?;
+        let claim =
+            saved_cluster(&dir).filter(|_| has_replicas(&dir)).map(|id| Claim::take(&dir, id)).transpose()?;
+        if let Some(claim) = &claim {
+            claim.expect_no_lockd(&dir, &remembered.lockd_ports).await?;
+        }
         let pool = choose_pool(&dir, up, &mut remembered)?;
         if let Some(pool) = &pool {
             pool::create_unless_present(pool).await?;
@@ -146,13 +139,12 @@ impl Layout {
         let held = OptionFuture::from(up.nbd.0.map(hold_address)).await.transpose()?;
         let nbd = held.as_ref().map(TcpListener::local_addr).transpose()?;
         let lockds = choose_lockds(&dir, up.nodes, &mut remembered)?;
-        claims.add(&dir, remembered.group_ports())?;
         let (stores, pool) = match pool {
             Some(pool) => (Vec::new(), pool),
             None => super::stores::prepare(&dir, &remembered.store_ports)?,
         };
         let mut layout =
-            Self { dir, pool, stores, lockds, nodes: Vec::new(), remembered, _lock: lock, _claims: claims };
+            Self { dir, pool, stores, lockds, nodes: Vec::new(), remembered, _lock: lock, claim };
         layout.write_lockds()?;
         for i in 1..=up.nodes {
             let node = layout.prepare_node(i, nbd.filter(|_| i == 1))?;
@@ -164,7 +156,7 @@ impl Layout {
     }
 
     /// Waits a little for the lockds. If they have lost their data, they are a new cluster, which the agents must not refuse.
-    pub(super) async fn join_lockds(&self) -> anyhow::Result<()> {
+    pub(super) async fn join_lockds(&mut self) -> anyhow::Result<()> {
         // Another cluster's lockd could have taken a TCP port, but not these sockets.
         let sockets = self.lockds.iter().map(|lockd| Address::Unix(lockd.dir.join("lockd.sock")));
         let lockds = Lockds::new(sockets.collect(), None);
@@ -175,6 +167,9 @@ impl Layout {
         };
         let _ = tokio::time::timeout(LOCKDS_WITHIN, reach).await;
         let Some(cluster) = lockds.cluster() else { return Ok(()) };
+        if has_replicas(&self.dir) && self.claim.as_ref().is_none_or(|claim| claim.cluster != cluster) {
+            self.claim = Some(Claim::take(&self.dir, cluster)?);
+        }
         for saved in self.nodes.iter().map(|node| node.config.state.join("cluster")) {
             if std::fs::read_to_string(&saved).is_ok_and(|id| id.trim() != cluster.to_string()) {
                 tell_once(
@@ -273,6 +268,16 @@ impl Layout {
         let lines = std::iter::once(unix).chain(tcp).map(|base| format!("  {}\n", uri(base)));
         format!("csnap is up in {}; ^C stops it\n{}", self.dir.display(), lines.collect::<String>())
     }
+}
+
+/// Whether a store or a group of lockds has ever been set up in the directory.
+fn has_replicas(dir: &Path) -> bool {
+    ["store1", "lockd2"].iter().any(|replica| dir.join(replica).exists())
+}
+
+/// The cluster that the first node has last joined.
+fn saved_cluster(dir: &Path) -> Option<ClusterId> {
+    std::fs::read_to_string(dir.join("n1/state/cluster")).ok()?.trim().parse().ok()
 }
 
 /// The first volume of an empty directory.

@@ -5,7 +5,7 @@
 //! data; killed at any moment, it leaves nothing running (every child is tied to it) and nothing that the next `up`
 //! does not clean.
 
-mod claims;
+mod claim;
 mod files;
 mod first;
 mod grow;

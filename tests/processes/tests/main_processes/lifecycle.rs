@@ -229,14 +229,22 @@ fn a_second_cluster_is_refused_a_pool_that_is_served() {
 
 #[test]
 fn a_copy_of_a_directory_with_replicas_runs_only_while_its_original_does_not() {
-    let (mut original, mut copy) = (Cluster::start(3), Cluster::new(3, Vec::new()));
+    let (mut original, mut copy) = (Cluster::new(1, Vec::new()), Cluster::new(1, Vec::new()));
+    original.up_with(&["--replicated"]);
     original.down();
     must("cp", &["-a", path(&original.data()), path(&copy.data())]);
     original.up();
-    let mut beside = Command::new("timeout");
-    let beside = beside.arg("20").arg(binary()).arg("--dir").arg(copy.data()).args(["up", "--nbd", "none"]);
-    let error = String::from_utf8(beside.output().unwrap().stderr).unwrap();
-    assert!(error.contains("another csnap up runs a copy"), "{error}");
+    let refusal = || {
+        let mut beside = Command::new("timeout");
+        beside.arg("20").arg(binary()).arg("--dir").arg(copy.data()).args(["up", "--nbd", "none"]);
+        String::from_utf8(beside.output().unwrap().stderr).unwrap()
+    };
+    let (ports, aside) = (copy.data().join("up.toml"), copy.scratch().join("up.toml"));
+    for (from, to) in [(&ports, &aside), (&aside, &ports)] {
+        std::fs::rename(from, to).unwrap();
+        let error = refusal();
+        assert!(error.contains("already runs (process "), "{error}");
+    }
     original.csnap(&["volume", "create", "later", "--size", "1M"]);
     original.down();
     copy.up();
