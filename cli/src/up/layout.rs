@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! DIR/up.lock            held by the `up` that runs here
+//! DIR/up.id              tells that two directories with replicas are copies of each other
 //! DIR/up.toml            ports that were chosen, and whether the first volume was made
 //! DIR/pool/              the pool, unless --pool names another
 //! DIR/lockd<i>/          lockd.toml, lockd.sock, log, its data
@@ -28,13 +29,13 @@ use csnap_host::machine::tell::tell_once;
 use csnap_lockd::client::Lockds;
 use csnap_lockd::shell::LockdConfig;
 use csnap_nbd::shell::listen::percent_encoded;
-use csnap_proto::{ClusterId, Name, Target};
+use csnap_proto::{Name, Target};
 use csnap_transport::{Address, SOCKET_PATH_BYTES_MAX, config_file, free_port};
 use futures_util::future::OptionFuture;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use super::claim::Claim;
+use super::claim::{Claim, expect_no_lockd, read_id};
 use super::files::{allow_search, create_dir, make_dir, node_name, write};
 use crate::args;
 
@@ -125,10 +126,13 @@ impl Layout {
         let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
         let lock = take(&dir)?;
         let mut remembered = read_remembered(&dir.join("up.toml"))?;
-        let claim =
-            saved_cluster(&dir).filter(|_| has_replicas(&dir)).map(|id| Claim::take(&dir, id)).transpose()?;
-        if let Some(claim) = &claim {
-            claim.expect_no_lockd(&dir, &remembered.lockd_ports).await?;
+        let mut claim = None;
+        if has_replicas(&dir) || up.nodes >= GROUP {
+            let cluster = read_id(&dir.join("n1/state/cluster"));
+            claim = Claim::take(&dir, cluster)?;
+            if let Some(cluster) = cluster {
+                expect_no_lockd(&dir, cluster, &remembered.lockd_ports).await?;
+            }
         }
         let pool = choose_pool(&dir, up, &mut remembered)?;
         if let Some(pool) = &pool {
@@ -167,8 +171,8 @@ impl Layout {
         };
         let _ = tokio::time::timeout(LOCKDS_WITHIN, reach).await;
         let Some(cluster) = lockds.cluster() else { return Ok(()) };
-        if has_replicas(&self.dir) && self.claim.as_ref().is_none_or(|claim| claim.cluster != cluster) {
-            self.claim = Some(Claim::take(&self.dir, cluster)?);
+        if has_replicas(&self.dir) && self.claim.is_none() {
+            self.claim = Claim::take(&self.dir, Some(cluster))?;
         }
         for saved in self.nodes.iter().map(|node| node.config.state.join("cluster")) {
             if std::fs::read_to_string(&saved).is_ok_and(|id| id.trim() != cluster.to_string()) {
@@ -273,11 +277,6 @@ impl Layout {
 /// Whether a store or a group of lockds has ever been set up in the directory.
 fn has_replicas(dir: &Path) -> bool {
     ["store1", "lockd2"].iter().any(|replica| dir.join(replica).exists())
-}
-
-/// The cluster that the first node has last joined.
-fn saved_cluster(dir: &Path) -> Option<ClusterId> {
-    std::fs::read_to_string(dir.join("n1/state/cluster")).ok()?.trim().parse().ok()
 }
 
 /// The first volume of an empty directory.

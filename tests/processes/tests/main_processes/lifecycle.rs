@@ -233,6 +233,8 @@ fn a_copy_of_a_directory_with_replicas_runs_only_while_its_original_does_not() {
     original.up_with(&["--replicated"]);
     original.down();
     must("cp", &["-a", path(&original.data()), path(&copy.data())]);
+    // The original's lockd founds another cluster.
+    std::fs::remove_dir_all(original.data().join("lockd1/data")).unwrap();
     original.up();
     let refusal = || {
         let mut beside = Command::new("timeout");
