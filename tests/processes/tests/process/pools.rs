@@ -295,7 +295,10 @@ fn a_move_loses_no_snapshot_and_no_backup_that_would_have_stayed() {
     // The retention runs after a backup.
     csnap("volume create other --size 1M");
     csnap("schedule set other --every 1s --keep 1 --backup-to r");
-    csnap("volume delete deleted --recursive --now");
+    wait_until("no backup reads the volume that is to be deleted", || {
+        let deleted = hosts.csnap("n1", "volume delete deleted --recursive --now");
+        deleted.inspect_err(|why| assert!(why.contains("is attached"), "{why}")).is_ok()
+    });
     wait_until("a deleted volume's backups are forgotten", || !csnap("repo show r").contains("deleted@"));
     let kept = csnap("repo show r");
     assert!(["busy@auto-", "retired@auto-", "daily@auto-"].iter().all(|name| kept.contains(name)), "{kept}");
