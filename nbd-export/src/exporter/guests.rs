@@ -40,8 +40,6 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 pub(super) struct Guests {
     volumes: Arc<Volumes>,
     pool: OnceLock<Pool>,
-    /// Only csnap's own exporter process has an agent that replaces it.
-    exits_when_fenced: bool,
 }
 
 /// Why a guest has not got its disk.
@@ -83,8 +81,13 @@ fn exit_fenced() -> ! {
 }
 
 impl Guests {
+    /// Only csnap's own exporter process exits when it is fenced, because it has an agent that replaces it.
     pub(super) fn new(volumes: Arc<Volumes>, exits_when_fenced: bool) -> Arc<Self> {
-        Arc::new(Self { volumes, pool: OnceLock::new(), exits_when_fenced })
+        // Connections that a predecessor hands over are served before any volume is opened here.
+        if exits_when_fenced {
+            csnap_storage::fenced::exit_with(exit_fenced);
+        }
+        Arc::new(Self { volumes, pool: OnceLock::new() })
     }
 
     pub(super) fn reads_from_cache(&self) -> bool {
@@ -105,10 +108,7 @@ impl Guests {
         if pool.are_writes_durable {
             self.bindings().step(GuestTable::expect_durable_writes);
         }
-        if self.pool.set(pool.clone()).is_ok() && self.exits_when_fenced {
-            csnap_storage::fenced::exit_with(exit_fenced);
-        }
-        Ok(pool)
+        Ok(self.pool.get_or_init(|| pool).clone())
     }
 
     async fn ask(&self, request: OwnerRequest) -> Result<OperatorReply, Failure> {

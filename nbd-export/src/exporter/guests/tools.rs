@@ -18,7 +18,7 @@ impl Guests {
         name: &str,
         is_forced: bool,
     ) -> Result<(ExportInfo, Arc<VolumeExport>), OpenError> {
-        // The first read of the pool's settings makes the exporter exit when it is fenced. A tool is served even if that read fails.
+        // The first read of the pool's settings tells the table whether writes are durable. A tool is served even if that read fails.
         let _ = self.pool().await;
         let _forces_attach = if is_forced { Some(self.announce_forced_tool(name).await?) } else { None };
         let mut attached = Attached { volumes: Arc::clone(&self.volumes), opened: None };
