@@ -12,6 +12,19 @@ sub size ($volid) { return scalar pve(volume_size_info => $volid) }
 
 Lab::start();
 
+subtest 'the plugin loads without a warning' => sub {
+    my $plugin = 'PVE::Storage::Custom::CsnapPlugin';
+    is $plugin->api, PVE::Storage::APIVER(), 'it has the API version of the library in use';
+    # Proxmox VE 8.0 has version 10, and pve-storage 9.1.26 has version 17.
+    for my $version (10 .. 17) {
+        no warnings qw(redefine prototype);    ## no critic (ProhibitNoWarnings)
+        local *PVE::Storage::APIVER = sub () { return $version };
+        is $plugin->api, $version, "it follows a library with API version $version";
+    }
+    my $properties = $plugin->properties;
+    ok $properties->{$_}{title}, "$_ has a label for the dialog" for sort keys %$properties;
+};
+
 subtest 'status' => sub {
     my $info = pve('storage_info')->{one};
     ok $info->{active} && $info->{avail} > 0, 'the storage is active';

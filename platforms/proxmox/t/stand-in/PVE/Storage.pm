@@ -8,7 +8,7 @@ use Symbol qw(qualify_to_ref);
 
 my $PLUGIN = 'PVE::Storage::Custom::CsnapPlugin';
 
-sub APIVER () { return 15 }
+sub APIVER () { return 17 }
 sub config () { return { ids => {} } }
 
 # For each function of (configuration, volume ID, ...): the method, and its first arguments.

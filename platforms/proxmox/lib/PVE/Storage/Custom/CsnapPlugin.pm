@@ -17,7 +17,7 @@ use PVE::Storage::Custom::Csnap::Qemu ();
 use PVE::Storage::Custom::Csnap::Stream ();
 
 # The newest version of the storage API that the tests have run against.
-my $API_MAX = 15;
+my $API_MAX = 17;
 
 # The snapshot that linked clones start from. Proxmox allows no dot in a user's snapshot name.
 my $BASE = 'proxmox.base';
@@ -64,30 +64,38 @@ sub plugindata (@) {
         content => [{ images => 1, rootdir => 1 }, { images => 1, rootdir => 1 }],
         format => [{ raw => 1 }, 'raw'],
         'sensitive-properties' => {},
+        # For the dialog that the web interface generates. Releases without that dialog ignore both keys.
+        'advanced-properties' => { map { $_ => 1 } qw(csnap-devices csnap-dir csnap-owner) },
+        meta => { 'display-name' => 'csnap' },
     };
 }
 
 sub properties (@) {
     return {
         'csnap-owner' => {
+            title => 'Volume owner',
             type => 'string',
             description => 'Name prefix and label of the volumes. By default a unique one is chosen.',
         },
         'csnap-encrypt' => {
+            title => 'Encrypt new disks',
             type => 'boolean',
             description => 'Encrypt new disks. By default they follow the setting of the pool.',
         },
         'csnap-dir' => {
+            title => 'Socket directory',
             type => 'string',
             description => "Directory with the sockets of this node's agent and exporter.",
             default => '/run/csnap',
         },
         'csnap-pool' => {
+            title => 'csnap pool',
             type => 'string',
             description => 'The pool that has the volumes; see `csnap pool list`.',
             default => 'default',
         },
         'csnap-devices' => {
+            title => 'Kernel devices',
             type => 'boolean',
             description => 'Connect a kernel device to each active volume. Machine versions before '
                 . "10.0 need one to survive an exporter's crash, and to grow a disk.",
