@@ -9,6 +9,7 @@ from collections.abc import Callable
 from faults import Nemesis
 from guest import Guest
 from harness import log
+from starvation import starve_all, starve_one
 from stores import JOURNAL_MIB
 
 # Enough for an election among the stores that run.
@@ -122,6 +123,7 @@ ACTIONS: dict[str, list[Callable[[Nemesis], bool]]] = {
     "power": [Nemesis.cut_power] * 2,
     "stop": [lambda nemesis: nemesis.stop_some(signal.SIGTERM), swap_majority],
     "freeze": [Nemesis.freeze_some],
+    "starve": [starve_one, starve_all],
     "partition": [Nemesis.partition] * 2,
     "move": [Nemesis.move],
     "resync": [interrupt_resync],
