@@ -49,6 +49,9 @@ class Browser:
         strokes = [{"type": kind, "value": key} for key in keys for kind in ["keyDown", "keyUp"]]
         self.call("/actions", {"actions": [{"type": "key", "id": "keyboard", "actions": strokes}]})
 
+    def touch(self, kind: str, *fingers: tuple[float, float]) -> None:
+        self.call("/goog/cdp/execute", {"cmd": "Input.dispatchTouchEvent", "params": {"type": kind, "touchPoints": [{"x": x, "y": y} for x, y in fingers]}})
+
     def emulate(self, width: int, height: int, scheme: str) -> None:
         metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}
         for command, parameters in [("setDeviceMetricsOverride", metrics), ("setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": scheme}]})]:

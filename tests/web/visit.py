@@ -118,6 +118,9 @@ class Visit:
             self.browser.press(name)
         lines = self.browser.value("[...document.querySelectorAll('.command button')].map(it => it.dataset.copy)")
         for line in lines:
-            log(line)
-            subprocess.run(["sh", "-c", f'csnap() {{ "$0" "$@"; }}; {line}', self.n1.binary], check=True, stdout=subprocess.DEVNULL)
+            self.run_line(line)
         return list(lines)
+
+    def run_line(self, line: str) -> None:
+        log(line)
+        subprocess.run(["sh", "-c", f'csnap() {{ "$0" "$@"; }}; {line}', self.n1.binary], check=True, stdout=subprocess.DEVNULL)

@@ -72,7 +72,9 @@ async function load(kind, query) {
   } catch (error) {
     if (!(error instanceof Refusal && [400, 404, 409].includes(error.status))) throw error;
     if (error.status === 400) return WRONG_ADDRESS;
-    return { title: query.get("name") ?? "", draw: (overview) => missingVolumePage(error.message, error.status === 404, query, overview) };
+    const isGone = error.status === 404;
+    const trashed = isGone ? /** @type {Trashed | null} */ (await get(`trashed?${query}`)) : null;
+    return { title: query.get("name") ?? "", draw: (overview) => missingVolumePage(error.message, isGone, trashed, query, overview) };
   }
 }
 

@@ -96,6 +96,9 @@ function point({ target }, instant) {
 for (const kind of /** @type {const} */ (["pointermove", "pointerdown"])) {
   addEventListener(kind, (event) => point(event, (now, span, box) => now - (span * (box.right - event.clientX)) / box.width));
 }
+// A finger points only while it touches the chart. The browser cancels the pointer when the finger begins to scroll the page.
+addEventListener("pointerup", (event) => event.pointerType !== "mouse" && point(event, () => null));
+for (const kind of ["pointercancel", "blur"]) addEventListener(kind, (event) => point(event, () => null));
 document.documentElement.addEventListener("mouseleave", (event) => point(event, () => null));
 addEventListener("keydown", (event) =>
   point(event, (now, span) => {

@@ -3,6 +3,7 @@
 import { faint, h, redraw } from "./dom.js";
 
 const NAME = /^[A-Za-z0-9][\w.-]{0,127}$/;
+const NAME_RULE = "A name has up to 128 letters, digits, dots, hyphens and underscores, and begins with a letter or a digit.";
 
 /**
  * What the viewer has typed or chosen on this page, by the field's label.
@@ -14,13 +15,16 @@ export const forgetChoices = () => choices.clear();
 
 /** @typedef {{ element: Element, value: string | null, placeholder: string }} Field */
 
-/** @type {(label: string, placeholder: string) => Field} */
-export function nameField(label, placeholder) {
+/**
+ * `objection` says why a well-formed name would be refused.
+ * @type {(label: string, placeholder: string, objection?: (name: string) => string | false) => Field}
+ */
+export function nameField(label, placeholder, objection) {
   const text = choices.get(label)?.trim() ?? "";
-  const isWrong = text !== "" && !NAME.test(text);
-  const input = h("input", { "data-field": label, value: choices.get(label) ?? "", "aria-invalid": isWrong && "true", autocapitalize: "none", spellcheck: "false" });
-  const hint = isWrong && h("span.hint", {}, "A name has up to 128 letters, digits, dots, hyphens and underscores, and begins with a letter or a digit.");
-  return { element: h("label.field", {}, faint(label), input, hint), value: NAME.test(text) ? text : null, placeholder };
+  const fault = text !== "" && (NAME.test(text) ? objection?.(text) : NAME_RULE);
+  const input = h("input", { "data-field": label, value: choices.get(label) ?? "", "aria-invalid": fault && "true", autocapitalize: "none", spellcheck: "false" });
+  const hint = fault && h("span.hint", {}, fault);
+  return { element: h("label.field", {}, faint(label), input, hint), value: text !== "" && !fault ? text : null, placeholder };
 }
 
 /**

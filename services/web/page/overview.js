@@ -1,5 +1,6 @@
 // The first page: health, rates, pools, hosts, and work in the background.
 
+import { whileUnanswered } from "./actions.js";
 import { chart, shownSample } from "./chart.js";
 import { choiceField, command, nameField } from "./commands.js";
 import { badge, card, faint, h, headings, table, volumeLink } from "./dom.js";
@@ -28,12 +29,15 @@ export function overviewPage(overview) {
 
 /** @type {(pools: Pool[]) => Element} */
 function commands(pools) {
-  const csnap = choiceField("Pool", "csnap", pools.map((pool) => [pool.command, pool.name]), pools[0].command);
+  const answering = pools.filter((pool) => pool.is_answering);
+  if (answering.length === 0) return card("Commands", whileUnanswered(pools[0].command));
+  const csnap = choiceField("Pool", "csnap", answering.map((pool) => [pool.command, pool.name]), pools[0].command);
   const name = nameField("Name", "NAME");
   const gibibytes = choiceField("Size", "SIZE", ["1G", "10G", "20G", "50G", "100G", "500G", "1T"].map((it) => [it, it]), "20G");
   return card(
     "Commands",
     pools.length > 1 && csnap.element,
+    pools.map((pool) => !pool.is_answering && faint(`The pool ${pool.name} cannot be chosen, because its server does not answer.`)),
     command("Create a volume", [csnap, " volume create ", name, " --size ", gibibytes], name, gibibytes),
     command("See what takes the space", [csnap, " du"]),
     command("See who changed what", [csnap, " history"]),

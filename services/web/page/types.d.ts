@@ -62,6 +62,9 @@ interface VolumeRow {
   size_bytes: number;
   used_bytes: number | null;
   snapshots: number;
+  is_encrypted: boolean;
+  /** It was deleted, and stays under another name for its clones or snapshots. */
+  is_deleted: boolean;
   blocked: string | null;
   /** Null if it is not measured. */
   rate: Rate | null;
@@ -80,7 +83,11 @@ interface Member {
   used_bytes: number | null;
   snapshots: number;
   list: { known_ms: number; left_out: number; rows: Snapshot[] } | null;
+  /** Why the last request for the list has failed. In a large family, not every list is asked for. */
+  failure: string | null;
 }
+
+interface Trashed { id: string; name: string; expires_ms: number; is_name_taken: boolean }
 
 interface Retention { keep: number; keep_daily: number; keep_weekly: number; keep_monthly: number }
 
@@ -99,21 +106,29 @@ interface Schedule {
 
 interface Volume extends VolumeRow {
   layout: string;
+  /** The path of an adopted file or device. */
+  origin: string | null;
+  trashed: Trashed | null;
+  /** Whether the pool encrypts new volumes. It is asked only for an unencrypted volume with snapshots. */
+  pool_encrypts: boolean;
   created_ms: number;
   snapshot_bytes: number;
   limits: { iops: number | null; bytes_per_second: number | null } | null;
   held_by?: string[] | null;
   schedule: Schedule | null;
   /** Those that the volume is backed up to. */
-  repositories: { name: string; last_ms: number | null; failure: string | null; backups: { selector: string; snapshot: string; taken_ms: number }[] }[];
+  repositories: { name: string; last_ms: number | null; failure: string | null; left_out: number; backups: { selector: string; snapshot: string; taken_ms: number }[] }[];
   /** Those that this host has. */
   known_repositories: string[];
+  /** The known repositories that have a passphrase. They are asked only for an encrypted volume. */
+  encrypted_repositories: string[];
   /** The nearest first. */
   ancestors: { id: string | null; name: string; snapshot: string }[];
   /** The volume, and then its descendants. */
   family: Member[];
   clones_left_out: number;
-  history?: { known_ms: number; rows: { time_ms: number; by: string; action: string; object: string }[] };
+  history_failure: string | null;
+  history?: { known_ms: number; left_out: number; rows: { time_ms: number; by: string; action: string; object: string }[] };
 }
 
 type Child = Node | string | number | false | null | undefined | Child[];

@@ -1,6 +1,7 @@
 // One volume: its properties, its family, its schedule, backups, commands and history.
 
-import { choiceField, command, nameField } from "./commands.js";
+import { undelete, volumeCommands, whileUnanswered } from "./actions.js";
+import { command } from "./commands.js";
 import { badge, card, faint, h, headings, labelBadges, table } from "./dom.js";
 import { holdBadge, tree } from "./family.js";
 import { ago, counted, latency, moment, number, size } from "./format.js";
@@ -8,67 +9,48 @@ import { ago, counted, latency, moment, number, size } from "./format.js";
 /** A part that is older says so. */
 const FRESH_MS = 10_000;
 
-/** @type {(overview: Overview, pool: string) => string} */
-const csnapFor = ({ pools }, pool) => pools.find((it) => it.name === pool)?.command ?? "csnap";
+/** @type {(overview: Overview, pool: string) => Pool | undefined} */
+const poolOf = ({ pools }, pool) => pools.find((it) => it.name === pool);
 
 /** @type {(volume: Volume, openedAs: string | null, overview: Overview) => Child} */
 export function volumePage(volume, openedAs, overview) {
   const { name, pool, blocked, backup_trouble, history, family } = volume;
-  const [csnap, now] = [csnapFor(overview, pool), overview.now_ms];
+  const [own, now] = [poolOf(overview, pool), overview.now_ms];
+  const [csnap, isAnswering] = [own?.command ?? "csnap", own?.is_answering ?? false];
   const age = (/** @type {number} */ known) => now - known > FRESH_MS && h("p.age", {}, badge(`as of ${ago(known, now)}`, "warning"));
-  const ofPool = age(overview.pools.find((it) => it.name === pool)?.content?.known_ms ?? now);
-  const entries = history?.rows.map((entry) => h("tr", {}, [`${entry.action} ${entry.object}`, moment(entry.time_ms), entry.by].map((text) => h("td", {}, text))));
+  const ofPool = age(own?.content?.known_ms ?? now);
   return [
     h("h1", {}, name, " ", faint(`in the pool ${pool}`)),
     openedAs !== name && h("p.notice.plain", {}, `This volume was called ${openedAs}.`),
-    blocked !== null && h("p.notice.warning", {}, `Blocked: ${blocked}`),
+    blocked !== null && h("p.notice.warning", {}, volume.is_deleted ? blocked : `Blocked: ${blocked}`),
     backup_trouble !== null && h("p.notice.warning", {}, `Its backups are failing: ${backup_trouble}`),
     h("div.grid", {}, card("Properties", ofPool, properties(overview.is_stale ? { ...volume, rate: null } : volume)), card("Schedule and backups", ofPool, protection(volume, now))),
-    card("Snapshots and clones", age(Math.min(...family.map((member) => member.list?.known_ms ?? now))) || ofPool, tree(volume, csnap)),
-    card("Commands", commands(volume, csnap)),
-    card("History", history && age(history.known_ms), entries?.length ? table("History", headings("Action", "Time", "By"), entries) : faint(entries ? "The pool's history has no entry for it." : "Not known.")),
+    card("Snapshots and clones", age(Math.min(...family.map((member) => member.list?.known_ms ?? now))) || ofPool, tree(volume, isAnswering, csnap)),
+    card("Commands", volumeCommands(volume, own, csnap)),
+    card("History", history && age(history.known_ms), pastActions(volume, isAnswering, csnap)),
   ];
 }
 
-/** @type {(why: string, isGone: boolean, query: URLSearchParams, overview: Overview) => Child} */
-export function missingVolumePage(why, isGone, query, overview) {
-  const search = query.get("name") ?? "";
+/** @type {(why: string, isGone: boolean, trashed: Trashed | null, query: URLSearchParams, overview: Overview) => Child} */
+export function missingVolumePage(why, isGone, trashed, query, overview) {
+  const [search, pool] = [query.get("name") ?? "", poolOf(overview, query.get("pool") ?? "default")];
+  const csnap = pool?.command ?? "csnap";
+  const commands = [trashed ? undelete(trashed, csnap) : command("See whether the trash has it", [`${csnap} trash list`]), command("See who changed what", [`${csnap} history`])];
   return [
     h("h1", {}, search),
     h("p.notice.warning", {}, why, " ", h("a", { href: `#volumes?${new URLSearchParams({ search })}` }, "Search for the name")),
-    isGone && card("Commands", command("See whether the trash has it", [`${csnapFor(overview, query.get("pool") ?? "default")} trash list`])),
+    isGone && card("Commands", pool?.is_answering ? commands : whileUnanswered(csnap)),
   ];
 }
 
-/** @type {(volume: Volume, csnap: string) => Child} */
-function commands({ name, family, schedule, repositories, known_repositories }, csnap) {
-  const rows = (family[0].list?.rows ?? []).filter((row) => !row.is_deleted).reverse();
-  // No snapshot or backup is preselected: after a rollback, the newest one may hold the discarded contents.
-  const snapshot = choiceField("Snapshot", "SNAPSHOT", rows.map((row) => [row.name, `${row.name}, ${moment(row.created_ms)}`]));
-  const preferred = [...repositories.map((it) => it.name), ...known_repositories].find((it) => known_repositories.includes(it));
-  const repository = choiceField("Repository", "REPOSITORY", known_repositories.map((it) => [it, it]), preferred);
-  const stored = repositories
-    .flatMap((it) => it.backups.map((backup) => ({ ...backup, words: `${backup.selector} --repo ${it.name}`, title: `${backup.snapshot}, ${moment(backup.taken_ms)}, in ${it.name}` })))
-    .sort((a, b) => b.taken_ms - a.taken_ms);
-  const backup = choiceField("Backup", "BACKUP", stored.map((it) => [it.words, it.title]));
-  const [taken, clone, restored] = ["Name of the snapshot", "Name of the clone", "Name of the new volume"].map((label) => nameField(label, "NAME"));
-  return [
-    command("Give it to a QEMU guest", [`${csnap} qemu ${name}`]),
-    command("Take a snapshot", [`${csnap} snapshot create ${name}@`, taken], taken),
-    command("Grow it", [`${csnap} volume resize ${name} --size +10G`]),
-    // The command would change the interval and the count of an existing schedule.
-    !schedule && command("Take a snapshot every hour", [`${csnap} schedule set ${name} --every 1h --keep 24`]),
-    rows.length > 0 && [
-      h("div.fields.divided", { "data-key": "snapshot" }, snapshot.element),
-      command("Clone the snapshot", [`${csnap} clone ${name}@`, snapshot, " ", clone], clone),
-      command("Roll back to it, once the guest is stopped", [`${csnap} snapshot rollback ${name}@`, snapshot]),
-      known_repositories.length > 0 && command("Back it up", [`${csnap} backup ${name}@`, snapshot, " --repo ", repository], repository),
-    ],
-    stored.length > 0 && [
-      h("div.fields.divided", { "data-key": "backup" }, backup.element),
-      command("Restore the backup", [`${csnap} restore `, backup, " --alone --as ", restored], restored),
-    ],
-  ];
+/** @type {(volume: Volume, isAnswering: boolean, csnap: string) => Child} */
+function pastActions({ history, history_failure }, isAnswering, csnap) {
+  /** @type {(purpose: string) => Child} */
+  const all = (purpose) => isAnswering && command(purpose, [`${csnap} history`]);
+  if (!history) return [faint(`Not known: ${history_failure ?? "the pool's server does not answer"}.`), all("Ask for the pool's history")];
+  if (history.rows.length === 0) return faint("The pool's history has no entry for it.");
+  const entries = history.rows.map((entry) => h("tr", {}, [`${entry.action} ${entry.object}`, moment(entry.time_ms), entry.by].map((text) => h("td", {}, text))));
+  return [table("History", headings("Action", "Time", "By"), entries), history.left_out > 0 && all(`List the ${counted(history.left_out, "older action")} too`)];
 }
 
 /** @type {(pairs: [string, Child][]) => Element} */
@@ -83,15 +65,17 @@ function activity(rate) {
 }
 
 /** @type {(volume: Volume) => Element} */
-function properties({ size_bytes, used_bytes, snapshot_bytes, layout, owner, created_ms, rate, limits, labels, held_by }) {
+function properties({ size_bytes, used_bytes, snapshot_bytes, layout, is_encrypted, origin, owner, created_ms, rate, limits, labels, held_by, history }) {
   const shown = labelBadges(labels);
   return facts([
     ["Size", `${size(size_bytes)}, ${layout}`],
     ["Used", `${size(used_bytes)}, of which only snapshots hold ${size(snapshot_bytes)}`],
+    ["Encryption", is_encrypted ? badge("encrypted", "ok") : faint("none")],
+    ["Origin", origin],
     ["Owner", owner || faint("none")],
     ["Activity", activity(rate)],
     ["Limits", limits && [limits.iops && `${number(limits.iops)} requests/s`, limits.bytes_per_second && `${size(limits.bytes_per_second)}/s`].filter(Boolean).join(", ")],
-    ["Holds", holdBadge(held_by ?? [])],
+    ["Holds", history ? holdBadge(held_by ?? []) : faint("not known")],
     ["Created", moment(created_ms)],
     ["Labels", shown.length > 0 && h("span.badges", {}, shown)],
   ]);

@@ -7,9 +7,12 @@ import { ago, counted, number, size } from "./format.js";
 
 const NONE = () => faint("–");
 
+/** @type {(row: VolumeRow) => Child} */
+const marks = ({ is_encrypted, is_deleted, blocked }) => [is_encrypted && badge("encrypted", "ok"), is_deleted ? badge("deleted") : blocked !== null && badge("blocked", "warning")];
+
 /** @type {Column[]} */
 const COLUMNS = [
-  { key: "name", title: "Name", cell: (row) => h("span.badges", {}, volumeLink(row.pool, row), row.blocked !== null && badge("blocked", "warning"), labelBadges(row.labels)) },
+  { key: "name", title: "Name", cell: (row) => h("span.badges", {}, volumeLink(row.pool, row), marks(row), labelBadges(row.labels)) },
   { key: "pool", title: "Pool", cell: (row) => row.pool },
   { key: "owner", title: "Owner", cell: (row) => row.owner || NONE() },
   { key: "size", title: "Size", isNumber: true, cell: (row) => size(row.size_bytes) },

@@ -82,7 +82,8 @@ pub(crate) fn members(volume: &Volume, content: &Content) -> (Vec<Volume>, usize
     (family.into_iter().take(RELATIVES_SHOWN).cloned().collect(), left_out)
 }
 
-pub(crate) fn member_json(volume: &Volume, list: Option<&Value>) -> Value {
+/// `failure` says why the last request for the snapshots has failed.
+pub(crate) fn member_json(volume: &Volume, list: Option<&Value>, failure: Option<&str>) -> Value {
     json!({
         "id": volume.id,
         "name": volume.name,
@@ -90,5 +91,6 @@ pub(crate) fn member_json(volume: &Volume, list: Option<&Value>) -> Value {
         "used_bytes": volume.used_bytes,
         "snapshots": volume.snapshots,
         "list": list,
+        "failure": failure,
     })
 }

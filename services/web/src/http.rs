@@ -41,7 +41,7 @@ macro_rules! files {
     ($($name:literal)*) => { [$((concat!("/", $name), include_str!(concat!("../page/", $name)))),*] };
 }
 
-const FILES: [(&str, &str); 12] = files!["index.html" "icon.svg" "style.css" "app.js" "chart.js" "commands.js" "dom.js" "family.js" "format.js" "overview.js" "volume.js" "volumes.js"];
+const FILES: [(&str, &str); 13] = files!["index.html" "icon.svg" "style.css" "actions.js" "app.js" "chart.js" "commands.js" "dom.js" "family.js" "format.js" "overview.js" "volume.js" "volumes.js"];
 
 pub(crate) async fn serve(listener: TcpListener, access: &Access, watch: &Watch) -> Infallible {
     let accepted = stream::unfold((), |()| async { Some((listener.accept().await, ())) });
@@ -136,6 +136,7 @@ async fn data(path: &str, query: &str, watch: &Watch) -> anyhow::Result<Option<V
         "/data/overview" => overview::of(watch),
         "/data/volumes" => volumes::page(&watch.known(), &serde_urlencoded::from_str(query)?),
         "/data/volume" => Box::pin(detail::of(watch, &serde_urlencoded::from_str(query)?)).await?,
+        "/data/trashed" => Box::pin(detail::trashed(watch, &serde_urlencoded::from_str(query)?)).await?,
         _ => return Ok(None),
     };
     Ok(Some(serde_json::to_vec(&value)?))
