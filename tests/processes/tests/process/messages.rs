@@ -140,7 +140,8 @@ fn steady_states_are_silent_and_the_rest_costs_what_the_design_says() {
 
 #[test]
 fn a_thin_volume_says_what_it_wrote_with_the_next_flush() {
-    let cluster = Cluster::start(1);
+    // On a replicated pool, the commit follows a timer and not the flush.
+    let cluster = Cluster::start_in_directory(1);
     cluster.csnap(&["volume", "create", "t", "--layout", "thin", "--size", "4M"]);
     let socket = cluster.socket(1);
     let mut disk = Nbd::must_open(&socket, "t");
