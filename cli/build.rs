@@ -1,5 +1,7 @@
 //! Puts the commit into the version that `--version` prints.
 
+#![allow(clippy::disallowed_methods, reason = "it only asks git for a commit")]
+
 use std::process::Command;
 
 /// `git archive` replaces this with the commit's hash.

@@ -1,6 +1,7 @@
 //! Deletes volumes and snapshots.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::Context;
 use csnap_proto::limits::{SNAPSHOTS_PER_CREATE_MAX, SNAPSHOTS_PER_DELETE_MAX};
@@ -17,6 +18,10 @@ use crate::selector::SnapshotRange;
 use crate::session::{Session, live, unexpected};
 use crate::trash::TrashEntry;
 use crate::{label, sector};
+
+/// While a new server measures snapshots, it is asked this often. The user is told after so many attempts.
+const ASK_AGAIN: Duration = Duration::from_millis(100);
+const SILENT_ATTEMPTS: u64 = 20;
 
 /// The settings of a delete.
 #[derive(Clone, Debug, Default)]
@@ -265,10 +270,10 @@ async fn delete_snapshots(
 ) -> anyhow::Result<Deleted> {
     let all = expand_all(session, ranges, options.if_exists).await?;
     let mut losses = dated(session, ranges, options.if_exists).await?;
-    if options.consent == Consent::DryRun {
-        losses.extend(
-            readers_of(session, &Vec::from_iter(all.iter().map(|(target, _)| target.clone()))).await?,
-        );
+    let all_targets = Vec::from_iter(all.iter().map(|(target, _)| target.clone()));
+    // Otherwise only the server's refusal shows that a snapshot has readers.
+    if options.consent == Consent::DryRun || !losses.is_empty() {
+        losses.extend(readers_of(session, &all_targets).await?);
     }
     options.consent.check(losses)?;
     let (force, mut deleted) = (options.consent == Consent::Given, Deleted::default());
@@ -276,7 +281,7 @@ async fn delete_snapshots(
         let targets: Vec<_> = run.iter().map(|(target, _)| target.clone()).collect();
         let more = match delete_each(session, &targets, force, options.if_exists || run[0].1).await {
             Err(error) if !force && code_of(&error) == Code::Busy => {
-                return Err(Error::from(error).with_losses(readers_of(session, &targets).await?).into());
+                return Err(Error::from(error).with_losses(readers_of(session, &all_targets).await?).into());
             }
             more => more?,
         };
@@ -366,9 +371,19 @@ async fn reclaimable_bytes(
     match targets.len() {
         0 => Ok(0),
         1..=SNAPSHOTS_PER_CREATE_MAX => {
-            match session.request(OperatorRequest::SnapshotsWeigh { targets }).await? {
-                OperatorReply::Bytes(bytes) => Ok(bytes),
-                _ => Err(unexpected()),
+            let mut attempt = 0;
+            loop {
+                attempt += 1;
+                match session.request(OperatorRequest::SnapshotsWeigh { targets: targets.clone() }).await {
+                    Ok(OperatorReply::Bytes(bytes)) => return Ok(bytes),
+                    Err(error) if code_of(&error) == Code::Busy => {
+                        if attempt == SILENT_ATTEMPTS {
+                            session.events.notice("waiting until the new server has measured the snapshots");
+                        }
+                        tokio::time::sleep(ASK_AGAIN).await;
+                    }
+                    other => return other.and(Err(unexpected())),
+                }
             }
         }
         count => fail!(Invalid, "--dry-run takes at most {SNAPSHOTS_PER_CREATE_MAX} snapshots, not {count}"),

@@ -30,7 +30,8 @@ impl Cluster {
     pub async fn open(&self, target: &Target) -> Result<Disk> {
         let mut session = self.session().await?;
         let opened = async {
-            let config = session.attach_config_as(instance::of_disks()?).await?;
+            let mut config = session.attach_config_as(instance::of_disks()?).await?;
+            config.demands_checksums = false;
             Box::pin(keys::attach_unlocked(&mut session, &config, target)).await
         };
         let opened = opened.await;

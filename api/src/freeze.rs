@@ -14,6 +14,7 @@ use csnap_proto::message::policy::{
     FREEZE_SECONDS_MAX, FROZEN_SECONDS_MAX, PolicyReply, PolicyRequest, TEXT_BYTES_MAX,
 };
 use csnap_proto::{Name, VolumeId};
+use csnap_transport::whole;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
@@ -181,7 +182,9 @@ async fn freeze(hook: &Path, agent_sock: &Path, volumes: &[Name]) -> anyhow::Res
         .spawn()
         .context("cannot start /bin/sh")?;
     let mut line = Vec::new();
-    BufReader::new(guard.stdout.as_mut().expect("it is piped")).read_until(b'\n', &mut line).await?;
+    BufReader::new(guard.stdout.as_mut().expect("it is piped").take(whole::LINE_BYTES_MAX))
+        .read_until(b'\n', &mut line)
+        .await?;
     match String::from_utf8_lossy(&line).split_once(' ') {
         Some(("0", _)) => Ok(guard),
         Some(("137", _)) => anyhow::bail!("it was killed, or took more than {FREEZE_SECONDS_MAX} s"),

@@ -73,7 +73,8 @@ pub struct Problem {
     pub message: String,
     /// What to do.
     pub cure: String,
-    /// The command that the cure ends with, for a shell. Read the cure first: it may say on which host to run it, and when not to.
+    /// The command that the cure ends with, for a shell. Read the cure first: it may say on which host to run it. A command that gives up
+    /// a host, a replica or data is only in the cure's text.
     pub command: Option<String>,
     /// In the [health of all pools](Cluster::health_of_all_pools): the pool that has the problem, unless that is the first.
     pub pool: Option<String>,
@@ -343,7 +344,7 @@ fn writers(seen: &Observation) -> Vec<Finding> {
             Some([one, other]) => {
                 format!("that host still runs, so repair the link between {one} and {other}").into()
             }
-            None => Cure::csnap(
+            None => Cure::last_resort(
                 format!("{first}, or power the node off and run"),
                 format!("node fence {node} --fenced"),
             ),
@@ -374,9 +375,10 @@ fn unfinished(seen: &Observation) -> Vec<Finding> {
         // A move may have renamed its source, and only the move gives that its name back.
         let cure = match is_in_transit(name) {
             true => again.into(),
-            false => {
-                Cure::csnap(format!("{again}, or run"), format!("volume delete {name} --recursive --now"))
-            }
+            false => Cure::last_resort(
+                format!("{again}, or run"),
+                format!("volume delete {name} --recursive --now"),
+            ),
         };
         Some(warning(format!("the {what} is unfinished"), cure))
     };
@@ -452,7 +454,8 @@ fn versions(seen: &Observation) -> Vec<Finding> {
         let Some([(_, own_features, own), others @ ..]) =
             node.details.as_ref().map(|details| &details.nodes[..])
         else {
-            found.insert(warning(format!("the agent of {} is of an older release", node.name), finish));
+            let message = format!("the agent of {} has not told its version in time", node.name);
+            found.insert(warning(message, "check the load of its host"));
             continue;
         };
         let restart = |node| Cure::csnap("run", format!("node restart-exporter {node}"));

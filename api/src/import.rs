@@ -23,7 +23,7 @@ use crate::copy::{Before, attach, copy, on_thread, release};
 use crate::create::{VolumeOptions, create, warn_if_unaligned};
 use crate::error::{Result, fail};
 use crate::event::Progress;
-use crate::image::{self, Batch, Content, Format, Raw};
+use crate::image::{self, Batch, Content, Format, Raw, Secrecy};
 use crate::keys::{self, Keying, attach_unlocked};
 use crate::resize::resize_detached;
 use crate::session::{Session, expect_snapshot, live};
@@ -204,7 +204,9 @@ impl<'a> Import<'a> {
 
     async fn copy_snapshot(&mut self, target: &Target) -> anyhow::Result<()> {
         // Opened first, because another snapshot may get its name.
-        let from = attach_unlocked(self.session, &self.config, target).await?;
+        // This copy is the way to rescue a snapshot whose checksums are lost.
+        let config = ClientConfig { demands_checksums: false, ..self.config.clone() };
+        let from = attach_unlocked(self.session, &config, target).await?;
         let (length, events) = (from.geometry().size_bytes, self.session.events.clone());
         let copied = async {
             let data = sparse::data_from(self.session, &from, 0).await?;
@@ -235,13 +237,21 @@ impl<'a> Import<'a> {
             }
         }
         let (path, format, events) = (path.to_owned(), self.options.format, self.session.events.clone());
+        let secrecy = match self.options.keying {
+            Keying::Same(_) => Secrecy::Ciphertext,
+            _ if self.is_encrypted => Secrecy::Encrypted,
+            _ => Secrecy::Plain,
+        };
+        if secrecy != Secrecy::Plain {
+            csnap_keys::keep_out_of_core_dumps();
+        }
         let open = move || {
             let opened =
                 file.as_ref().map(|file| PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd())));
             let source = opened.as_ref().unwrap_or(&path);
             let held = backup::hold(source, &events)?;
             let (format, unused) = (format.or(held.format), image::expect_unused(source)?);
-            anyhow::Ok(((held, unused), image::open(file, &path, format, events)?))
+            anyhow::Ok(((held, unused), image::open(file, &path, format, secrecy, events)?))
         };
         let ((held, _unused), image) = on_thread(open).await??;
         self.recorded_sector_bytes = held.sector_bytes;

@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime};
 use csnap_control::exporter::{ExportId, ExporterStats, Stall, longest_waits, relabel, stalls};
 use csnap_control::lockd::Lockds;
 use csnap_control::node::NodeConfig;
-use csnap_keys::{Home, KeyId};
+use csnap_keys::{Home, KeyId, Keyring};
 use csnap_proto::message::local::{AgentDetails, ExporterTrouble, FromAgent, ToAgent};
 use csnap_proto::message::merge::Backlog;
 use csnap_proto::message::policy::Marked;
@@ -56,21 +56,18 @@ pub(crate) struct Keys {
     /// The ids of the keys that each running server has.
     pub(crate) of_hosts: BTreeMap<String, BTreeSet<String>>,
     pub(crate) is_changing: bool,
+    keyring: Option<Keyring>,
 }
 
 impl Keys {
     /// A user who may not read this host's keys learns only what the host daemon says.
     fn of(dir: &Path) -> Self {
-        let (keyring, summary) = (Home::of(dir).load().ok(), HostSummary::read(dir));
+        let (keyring, summary) = (Home::of(dir).peek().ok(), HostSummary::read(dir));
         let own = keyring
             .iter()
             .map(|it| ("this host".to_owned(), it.keys().map(|(_, key)| key.id().to_string()).collect()));
         let of_hosts = summary.map_or_else(|| own.collect(), |summary| summary.keys);
-        Self {
-            needed: BTreeMap::new(),
-            of_hosts,
-            is_changing: keyring.as_ref().is_some_and(crate::keys::has_unfinished_change),
-        }
+        Self { needed: BTreeMap::new(), of_hosts, is_changing: false, keyring }
     }
 }
 
@@ -229,6 +226,9 @@ impl Observation {
         self.keys.needed =
             crate::keys::needed(&session, self.status.volumes.as_deref().unwrap_or_default(), &self.mirrors)
                 .await?;
+        if let Some(keyring) = self.keys.keyring.take() {
+            self.keys.is_changing = crate::keys::has_unfinished_change(&session, &keyring).await?;
+        }
         session.close().await;
         Ok(())
     }

@@ -49,6 +49,12 @@ impl Owner {
         matches!(self.0.consumer, Consumer::Device(_))
     }
 
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_device_with(&self, nonce: u64) -> bool {
+        self.0.consumer == Consumer::Device(nonce)
+    }
+
     pub(crate) fn is_exclusive(&self) -> bool {
         self.0.access == Access::Exclusive
     }
@@ -61,19 +67,19 @@ pub(crate) fn loss(GuestLoss { disk, guest, is_stopped }: GuestLoss) -> Loss {
     }
 }
 
-/// The owners of one volume or of all, and whether they contest it.
+/// The owners of one volume or of all.
 pub(crate) async fn list(
     session: &mut Session,
     of: Option<VolumeId>,
-) -> anyhow::Result<BTreeMap<VolumeId, (Vec<Owner>, bool)>> {
+) -> anyhow::Result<BTreeMap<VolumeId, Vec<Owner>>> {
     let mut all = BTreeMap::new();
     loop {
         let after = all.last_key_value().map(|(volume, _)| (*volume, None));
         let reply = session.request(OperatorRequest::Owner(OwnerRequest::List { of, after })).await?;
         let OperatorReply::Owner(OwnerReply::Disks(page)) = reply else { return Err(unexpected()) };
         let is_last = page.is_empty() || of.is_some();
-        for OwnedDisk { disk, ownership, is_contested } in page {
-            all.insert(disk.0, (ownership.owners.into_iter().map(Owner).collect(), is_contested));
+        for OwnedDisk { disk, ownership, .. } in page {
+            all.insert(disk.0, ownership.owners.into_iter().map(Owner).collect());
         }
         if is_last {
             break;

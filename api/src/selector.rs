@@ -28,7 +28,7 @@ enum Which {
 
 /// The end of the day in UTC, if `name` is a date such as `2027-01-06`.
 fn end_of_day(name: &Name) -> Option<Moment> {
-    (name.as_str().len() == "2027-01-06".len()).then(|| format!("{name}T23:59Z").parse().ok()).flatten()
+    (name.as_str().len() == "2027-01-06".len()).then(|| format!("{name}T23:59:59Z").parse().ok()).flatten()
 }
 
 impl FromStr for Which {
@@ -229,7 +229,7 @@ impl SnapshotRange {
         if self.readings.iter().any(is_one_name) {
             return Ok(None);
         }
-        // A moment is the end of its last unit, and the text is the beginning.
+        // A moment is the end of its second, and the text is the beginning.
         let typed = [text.clone(), format!("{text}T00:00Z")]
             .into_iter()
             .find_map(|text| OffsetDateTime::parse(&text, &Iso8601::DEFAULT).ok());

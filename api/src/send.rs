@@ -77,8 +77,11 @@ impl Cluster {
             let (older, newer) = range.resolve(&mut session).await?;
             // An open snapshot cannot be deleted.
             let snapshot = attach(&config, &newer).await?;
-            release(&snapshot, send(&mut session, older.as_ref(), &snapshot, Box::new(to), options).await)
-                .await
+            let sent = async {
+                crate::verify::demand_checksum_files(&mut session, &config.pool, &snapshot).await?;
+                send(&mut session, older.as_ref(), &snapshot, Box::new(to), options).await
+            };
+            release(&snapshot, sent.await).await
         };
         let sent = sent.await;
         session.finish(sent).await

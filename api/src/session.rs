@@ -197,7 +197,7 @@ impl Session {
         let shared = pool::open(&path).await?.toml.shared;
         let servers = ServerSource::Agents(vec![self.agent.clone()]);
         let config = ClientConfig::new(servers, path, self.node.clone(), self.instance.id);
-        Ok(ClientConfig { shared, serves: self.serves.clone(), ..config })
+        Ok(ClientConfig { shared, demands_checksums: true, serves: self.serves.clone(), ..config })
     }
 
     /// The server also measures the volumes' files for this.

@@ -4,16 +4,20 @@
 //! corrupted it. Of a snapshot that follows an older one of its volume, only the changed ranges are read: the rest has just been read.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use bytes::Bytes;
 use csnap_admin::pool;
 use csnap_client::{ClientConfig, RequestError, Volume};
 use csnap_pool::check;
+use csnap_pool::replay::StateReplay;
+use csnap_pool::term::Follower;
 use csnap_proto::message::operate::{ContentHash, OperatorReply, OperatorRequest, RefusalKind, SnapshotInfo};
 use csnap_proto::message::policy::PolicyRequest;
+use csnap_proto::message::volume::Head;
 use csnap_proto::{Epoch, Layer, Name, Target, VolumeId};
+use csnap_storage::Storage;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::cluster::Cluster;
@@ -183,6 +187,55 @@ pub(crate) async fn snapshots_without_checksums(
         }
     };
     on_thread(move || csnap_transport::runtime::new()?.block_on(find())).await?
+}
+
+/// Fails if a snapshot that is about to be copied has lost a checksum file, because the copy would hide any damage. Its reads notice a file
+/// that is only corrupt.
+pub(crate) async fn demand_checksum_files(
+    session: &mut Session,
+    pool: &Path,
+    snapshot: &Volume,
+) -> anyhow::Result<()> {
+    let (geometry, path) = (snapshot.geometry(), pool.to_owned());
+    let (volume, Some(epoch), Head::Thin { .. }) = (geometry.volume, geometry.snapshot, &geometry.head)
+    else {
+        return Ok(());
+    };
+    // The whole check reads all checksums, which would take longer than an incremental copy.
+    let is_any_missing = async move || {
+        let pool = pool::open(&path).await?;
+        let mut follower = Follower::new(&pool, StateReplay::new(pool.id()));
+        follower.advance().await?;
+        let state = follower.replay().state();
+        let lineage =
+            Vec::from_iter(std::iter::successors(Some(volume), |id| Some(state.volume(*id)?.parent()?.0)));
+        for layer in state.summed_layers().filter(|layer| lineage.contains(&layer.volume)) {
+            if pool.storage.stat(&layer.sums_path()).await.is_err()
+                && pool.storage.stat(&layer.path()).await.is_ok()
+            {
+                return anyhow::Ok(true);
+            }
+        }
+        Ok(false)
+    };
+    let check = async {
+        if !on_thread(move || csnap_transport::runtime::new()?.block_on(is_any_missing()))
+            .await?
+            .unwrap_or(true)
+        {
+            return Ok(());
+        }
+        match snapshots_without_checksums(pool.to_owned(), vec![(volume, epoch)]).await?.into_values().next()
+        {
+            Some(layer) => fail!(
+                Damaged,
+                "the checksum file {} is lost, so the data may be wrong; restore the file from a copy of the pool",
+                layer.sums_path()
+            ),
+            None => Ok(()),
+        }
+    };
+    session.during(Box::pin(check)).await
 }
 
 /// Reads the snapshots that have a recorded hash, and returns their number. Fails at the first that differs. Records no hash.

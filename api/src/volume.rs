@@ -84,8 +84,6 @@ pub struct Volume {
     pub labels: Labels,
     /// The guests that the volume belongs to.
     pub owners: Vec<Owner>,
-    /// Its owners look like one movable guest that was started twice.
-    pub(crate) is_contested: bool,
 }
 
 impl Volume {
@@ -114,7 +112,6 @@ impl Volume {
             blocked: info.blocked,
             labels,
             owners: Vec::new(),
-            is_contested: false,
         }
     }
 
@@ -124,9 +121,8 @@ impl Volume {
     ) -> anyhow::Result<Self> {
         let info = info?;
         let labels = label::of(session, (info.id, None)).await?;
-        let (owners, is_contested) =
-            owner::list(session, Some(info.id)).await?.remove(&info.id).unwrap_or_default();
-        Ok(Self { owners, is_contested, ..Self::new(info, labels) })
+        let owners = owner::list(session, Some(info.id)).await?.remove(&info.id).unwrap_or_default();
+        Ok(Self { owners, ..Self::new(info, labels) })
     }
 
     async fn named(session: &mut Session, name: &Name) -> anyhow::Result<Self> {
@@ -139,8 +135,8 @@ impl Volume {
         let mut owned = owner::list(session, None).await?;
         let labelled = |info: VolumeInfo| {
             let labels = labels.remove(&(info.id, None)).unwrap_or_default();
-            let (owners, is_contested) = owned.remove(&info.id).unwrap_or_default();
-            Self { owners, is_contested, ..Self::new(info, labels) }
+            let owners = owned.remove(&info.id).unwrap_or_default();
+            Self { owners, ..Self::new(info, labels) }
         };
         Ok(volumes.into_iter().map(labelled).collect())
     }

@@ -170,7 +170,7 @@ pub(crate) enum Command {
     /// Create, list, verify, roll back and delete snapshots.
     ///
     /// Wherever a command names an existing snapshot, a time can stand for the newest snapshot taken by then:
-    /// VOL@-36h, VOL@2026-11-20T10:00Z, or VOL@2026-11-20. A time includes the whole of its last unit, and a date its whole day in UTC.
+    /// VOL@-36h, VOL@2026-11-20T10:00Z, or VOL@2026-11-20. A time includes its own second, and a date its whole day in UTC.
     /// A date is only a name if the volume has snapshots that are named by dates.
     #[command(subcommand)]
     Snapshot(Snapshot),

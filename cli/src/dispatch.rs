@@ -46,7 +46,9 @@ pub(crate) fn run(dir: &Path, json: bool, command: Command) -> anyhow::Result<Ex
         | Command::Report { .. }
         | Command::Status { .. }
         | Command::Store(_)
-        | Command::Key(args::key::Key::Add { .. } | args::key::Key::Seal | args::key::Key::Export { .. })
+        | Command::Key(
+            args::key::Key::Add { .. } | args::key::Key::Seal(_) | args::key::Key::Export { .. },
+        )
         | Command::Repo(_) => block_on(dispatch(cluster, json, command))?,
         _ => block_on(explained(dir, dispatch(cluster, json, command)))
             .map_err(|error| name_other_pools(cluster, error))?,

@@ -6,6 +6,7 @@ use csnap::{Consent, Event, Loss, Name, Reason};
 pub(crate) use csnap_admin::text::millis;
 pub(crate) use csnap_admin::text::{interval, quoted};
 use csnap_admin::{code_of, fail, one_line};
+use csnap_transport::whole;
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 
@@ -73,8 +74,7 @@ pub(crate) fn confirm_recovery(
         return Ok(consent.check_option(losses, "--yes")?);
     }
     eprint!("To go ahead, type {node}: ");
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
+    let answer = whole::line(std::io::stdin().lock())?;
     if answer.trim() != node.as_str() {
         fail!(Invalid, "nothing was recovered");
     }

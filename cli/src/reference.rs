@@ -3,6 +3,8 @@
 //! Commands come from clap's command tree, and configuration keys from the doc comments of the config
 //! structs. The prose around them, the environment and the exit statuses are in `reference/template.txt`.
 
+#![allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
+
 mod commands;
 mod config;
 mod markdown;

@@ -1,5 +1,7 @@
 //! A volume and an operator over real sockets and files, against a small agent and a small server that do as a script says.
 
+#![allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
+
 use std::io::IoSlice;
 use std::mem::MaybeUninit;
 use std::os::fd::AsFd;

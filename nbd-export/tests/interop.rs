@@ -3,6 +3,8 @@
 //!
 //! A missing program fails the test with the name of its package; nothing is skipped in silence.
 
+#![allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
+
 #[path = "support/cluster.rs"]
 mod cluster;
 #[path = "../nbd/tests/support/mod.rs"]

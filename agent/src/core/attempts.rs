@@ -6,6 +6,7 @@
 //! trouble lasts until it has served: till then the others go before it at a vacancy, and no server is drained for it
 //! unless an operator says so. Whether a trouble has passed is not found out at the guests' expense.
 //! A server that exits with an error, at any time, puts its node in trouble for a few minutes too, so that `csnap status` shows the error.
+//! An error at the start is over as soon as another server has started.
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ const REST_ALONE_MAX: Duration = Duration::from_secs(5);
 /// follow the journal, so a takeover costs the tail of it.
 const TAKEOVER_WITHIN: Duration = Duration::from_secs(30);
 
-/// Doublings that count: beyond, rest and patience (while nobody else is there to try) grow no more.
+/// Doublings that count: beyond them, the rest grows no more.
 const DOUBLINGS_MAX: u32 = 10;
 
 /// How long the error with which a server exited is shown, and counts against its node.
@@ -37,9 +38,11 @@ pub(super) struct Attempts {
     failed: u32,
     last_began: Time,
     last_failed: Time,
+    last_took: Duration,
     resting: bool,
     /// The error with which a server last exited, and until when it is shown.
     failure: Option<(String, Time)>,
+    is_failure_to_start: bool,
 }
 
 impl Attempts {
@@ -51,7 +54,7 @@ impl Attempts {
     /// Our server ended before it served.
     pub(super) fn on_failed(&mut self, now: Time) {
         self.failed = self.failed.saturating_add(1);
-        self.last_failed = now;
+        (self.last_failed, self.last_took) = (now, now.since(self.last_began));
     }
 
     /// It serves.
@@ -59,8 +62,12 @@ impl Attempts {
         *self = Self { failure: self.failure.take(), ..Self::default() };
     }
 
-    pub(super) fn on_server_failed(&mut self, now: Time, reason: String) {
-        self.failure = Some((reason, now.after(FAILURE_SHOWN)));
+    pub(super) fn on_server_failed(&mut self, now: Time, reason: String, had_started: bool) {
+        (self.failure, self.is_failure_to_start) = (Some((reason, now.after(FAILURE_SHOWN))), !had_started);
+    }
+
+    pub(super) fn on_server_started(&mut self) {
+        self.failure.take_if(|_| self.is_failure_to_start);
     }
 
     /// Looks at the clock. `alone`: nobody serves, and nobody else could.
@@ -78,10 +85,11 @@ impl Attempts {
         self.resting
     }
 
-    /// How long the next takeover may take. `only_hope`: nobody else is ready who is without trouble. Then it is longer
-    /// each time, for it may just be a long one; else somebody else may do it in less.
+    /// How long the next takeover may take. `only_hope` says that no other node without trouble is ready. The takeover may then be a long
+    /// one, and gets twice the time of the last attempt. An attempt that ended early is no reason to wait longer for one that hangs.
     pub(super) fn patience(&self, only_hope: bool) -> Duration {
-        if only_hope { TAKEOVER_WITHIN * (1 << self.failed.min(DOUBLINGS_MAX)) } else { TAKEOVER_WITHIN }
+        let is_repeated = only_hope && self.failed > 0;
+        if is_repeated { TAKEOVER_WITHIN.max(2 * self.last_took) } else { TAKEOVER_WITHIN }
     }
 
     pub(super) fn is_in_trouble(&self) -> bool {
@@ -90,7 +98,7 @@ impl Attempts {
 
     /// Once may be chance, but for a takeover that hung.
     fn fails_takeovers(&self) -> bool {
-        self.failed > 1 || (self.failed == 1 && self.last_took() >= TAKEOVER_WITHIN)
+        self.failed > 1 || (self.failed == 1 && self.last_took >= TAKEOVER_WITHIN)
     }
 
     /// For people and for the other nodes.
@@ -108,7 +116,7 @@ impl Attempts {
         if !self.fails_takeovers() {
             return None;
         }
-        let (failed, took) = (self.failed, self.last_took().as_secs());
+        let (failed, took) = (self.failed, self.last_took.as_secs());
         let times = if failed == 1 { "once".to_owned() } else { format!("{failed} times in a row") };
         let now = if self.resting {
             "the node is backing off before the next attempt"
@@ -120,10 +128,6 @@ impl Attempts {
         ))
     }
 
-    fn last_took(&self) -> Duration {
-        self.last_failed.since(self.last_began)
-    }
-
     /// A second's worth of hanging costs the guests a second of pause: where others can serve, a rest is at least as long
     /// as the attempt before it.
     fn rests_until(&self, alone: bool) -> Option<Time> {
@@ -132,7 +136,7 @@ impl Attempts {
         let rest = if alone {
             doubled?.min(REST_ALONE_MAX)
         } else {
-            let took = (self.failed > 0).then(|| self.last_took());
+            let took = (self.failed > 0).then_some(self.last_took);
             doubled.max(took)?.min(REST_MAX)
         };
         Some(self.last_failed.after(rest))
@@ -190,10 +194,19 @@ mod tests {
     }
 
     #[test]
-    fn patience_grows_only_for_the_only_hope() {
-        for times in [0, 1, 5] {
-            assert_eq!(failed(times, Duration::ZERO).patience(false), TAKEOVER_WITHIN);
-            assert_eq!(failed(times, Duration::ZERO).patience(true), TAKEOVER_WITHIN * (1 << times));
+    fn patience_grows_only_for_the_only_hope_and_only_after_a_long_attempt() {
+        assert_eq!(failed(5, TAKEOVER_WITHIN).patience(false), TAKEOVER_WITHIN);
+        assert_eq!(failed(5, Duration::from_secs(1)).patience(true), TAKEOVER_WITHIN);
+        assert_eq!(failed(2, 2 * TAKEOVER_WITHIN).patience(true), 4 * TAKEOVER_WITHIN);
+    }
+
+    #[test]
+    fn an_error_at_the_start_is_over_once_a_server_has_started() {
+        for had_started in [false, true] {
+            let mut attempts = Attempts::default();
+            attempts.on_server_failed(Time(0), "cannot open the pool".to_owned(), had_started);
+            attempts.on_server_started();
+            assert_eq!(attempts.trouble().is_some(), had_started);
         }
     }
 
@@ -217,7 +230,7 @@ mod tests {
     #[test]
     fn the_error_of_a_server_is_shown_for_a_while_although_the_next_one_serves() {
         let mut attempts = Attempts::default();
-        attempts.on_server_failed(Time(0), "store/1/0: write failed".to_owned());
+        attempts.on_server_failed(Time(0), "store/1/0: write failed".to_owned(), true);
         attempts.on_served();
         assert!(attempts.trouble().is_some_and(|trouble| trouble.contains("store/1/0: write failed")));
         attempts.tick(attempts.next_deadline(false).expect("it expires"), false);

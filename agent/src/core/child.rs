@@ -3,11 +3,13 @@
 //! What it is not: a judge of who serves; the anointing decides that and asks for [`Child::anoint`] and
 //! [`Child::drain`]. Invariants: at most one child exists, a new one is not started before the old one was reaped; a
 //! child that was told to serve is never a standby again, its end is the end of its term.
+//!
+//! Slow is not dead. A child that the kernel shows to be running gets more time, and the timeouts grow while the node is overloaded.
 
 use std::time::Duration;
 
 use csnap_proto::message::local::FromAgent;
-use csnap_proto::{Term, Time};
+use csnap_proto::{Escalation, Term, Time};
 
 use super::{ConnId, Output, Process, Timing};
 
@@ -30,9 +32,39 @@ const HOLD_AT_MOST: Duration = Duration::from_secs(1);
 /// A server that does not finish draining by then is killed; its clients ask its successor again.
 const DRAIN_WITHIN: Duration = Duration::from_secs(2);
 
-/// A child that loads the state answers no pings meanwhile, and harms nobody: a large map takes seconds, and whoever is ended half-way
-/// begins anew.
-const LOAD_WITHIN: Duration = Duration::from_secs(120);
+/// While a child loads the state, it may wait this long for its storage without answering a ping.
+const LOAD_WITHIN: Duration = Duration::from_secs(10);
+
+/// A child that runs, or waits for a processor, may leave a ping unanswered for this long. After that it counts as looping.
+const BUSY_WITHIN: Duration = Duration::from_secs(10);
+
+/// The timeouts grow to at most this multiple.
+const FACTOR_MAX: u32 = 16;
+
+/// The signs that this node is overloaded.
+#[derive(Debug, Default)]
+struct Overload {
+    /// Children that were killed for being late. The first may have been frozen.
+    kills: Escalation<1, FACTOR_MAX>,
+    /// Pings that were answered, or looked at, only after the configured timeout.
+    delays: Escalation<4, FACTOR_MAX>,
+}
+
+impl Overload {
+    fn factor(&self, now: Time) -> u32 {
+        self.kills.factor(now).max(self.delays.factor(now))
+    }
+
+    fn on_delay(&mut self, now: Time, delay: Duration, timing: &Timing) {
+        if delay >= timing.ping_timeout {
+            self.delays.strike(now);
+        }
+        if delay >= timing.ping_timeout / 2 {
+            self.delays.hold(now);
+            self.kills.hold(now);
+        }
+    }
+}
 
 /// See the module.
 #[derive(Debug)]
@@ -43,6 +75,7 @@ pub(super) struct Child {
     owes_takeover: bool,
     /// When this core last looked: an agent that was itself stopped must not judge its child by the clock.
     looked: Time,
+    overload: Overload,
 }
 
 #[derive(Debug)]
@@ -76,6 +109,8 @@ struct Up {
     duty: Duty,
     next_ping: Time,
     unanswered_since: Option<Time>,
+    /// When the oldest unanswered ping was sent, while it is excused because the child runs.
+    busy_since: Option<Time>,
 }
 
 /// What the child was told to be.
@@ -111,6 +146,7 @@ impl Child {
             backoff: BACKOFF_MIN,
             owes_takeover: false,
             looked: now,
+            overload: Overload::default(),
         }
     }
 
@@ -124,20 +160,47 @@ impl Child {
         }
         let State::Up(up) = &mut self.state else { return };
         if stopped_ourselves {
+            self.overload.on_delay(now, now.since(up.next_ping), timing);
             up.forgive(now);
         }
-        if let Some(why) = up.overdue(now, timing) {
+        if let Some(why) = up.overdue(now, timing, self.overload.factor(now)) {
             out.push(Output::Note(format!("killing server process {}: {why}", up.process.pid)));
+            self.overload.kills.strike(now);
             self.kill(out);
         } else if up.next_ping <= now {
             up.ping(now, timing, out);
         }
     }
 
+    /// Gives a child that is about to be killed for its silence more time, if `is_running` says that it works or waits for a processor.
+    pub(super) fn excuse_if_busy(
+        &mut self,
+        now: Time,
+        timing: &Timing,
+        is_running: impl FnOnce(Process) -> bool,
+    ) {
+        let factor = self.overload.factor(now);
+        if let State::Up(up) = &mut self.state
+            && up.silent_until(timing, factor).is_some_and(|until| until <= now)
+            && up.busy_since.is_none_or(|since| now.since(since) < BUSY_WITHIN * factor)
+            && is_running(up.process)
+        {
+            up.busy_since = up.busy_since.or(up.unanswered_since);
+            up.unanswered_since = Some(now);
+        }
+    }
+
+    /// For people and for the other nodes.
+    pub(super) fn trouble(&self) -> Option<String> {
+        (self.overload.factor(self.looked) > 1).then(|| {
+            "the host is overloaded, so its server answers late; give csnap more processor time and memory".to_owned()
+        })
+    }
+
     /// When [`Self::tick`] has something to do.
     pub(super) fn next_deadline(&self, timing: &Timing, held_until: Time) -> Option<Time> {
         match &self.state {
-            State::Up(up) => Some(up.deadline(timing)),
+            State::Up(up) => Some(up.deadline(timing, self.overload.factor(self.looked))),
             _ => self.start_at(held_until),
         }
     }
@@ -154,6 +217,7 @@ impl Child {
                     duty: Duty::Standby,
                     next_ping: now,
                     unanswered_since: None,
+                    busy_since: None,
                 });
             }
             Err(why) => {
@@ -179,7 +243,7 @@ impl Child {
             up.follows_journal = follows_journal;
             up.followed |= follows_journal;
             // Whoever speaks answers, and what it was asked while it loaded it has yet to read.
-            up.unanswered_since = None;
+            (up.unanswered_since, up.busy_since) = (None, None);
         }
     }
 
@@ -198,9 +262,12 @@ impl Child {
         }
     }
 
-    pub(super) fn on_pong(&mut self) {
+    pub(super) fn on_pong(&mut self, now: Time, timing: &Timing) {
         if let State::Up(up) = &mut self.state {
-            up.unanswered_since = None;
+            let asked = up.busy_since.take().or(up.unanswered_since.take());
+            if let Some(asked) = asked.filter(|_| !up.is_loading()) {
+                self.overload.on_delay(now, now.since(asked), timing);
+            }
         }
     }
 
@@ -259,7 +326,11 @@ impl Child {
             && let Some((conn, _)) = up.said_hello
             && let Duty::Serve { term, .. } = up.duty
         {
-            up.duty = Duty::Drain { term, drained: false, until: now.after(DRAIN_WITHIN) };
+            up.duty = Duty::Drain {
+                term,
+                drained: false,
+                until: now.after(DRAIN_WITHIN * self.overload.factor(now)),
+            };
             out.push(Output::tell(conn, FromAgent::Drain));
         }
     }
@@ -392,18 +463,23 @@ impl Up {
         }
     }
 
+    fn is_loading(&self) -> bool {
+        self.duty == Duty::Standby && !self.follows_journal
+    }
+
     /// When its silence has lasted too long.
-    fn silent_until(&self, timing: &Timing) -> Option<Time> {
-        let loads = self.duty == Duty::Standby && !self.follows_journal;
-        self.unanswered_since.map(|since| since.after(if loads { LOAD_WITHIN } else { timing.ping_timeout }))
+    fn silent_until(&self, timing: &Timing, factor: u32) -> Option<Time> {
+        let timeout =
+            if self.is_loading() { LOAD_WITHIN.max(timing.ping_timeout) } else { timing.ping_timeout };
+        self.unanswered_since.map(|since| since.after(timeout * factor))
     }
 
     /// Why it must be killed now, if it must.
-    fn overdue(&self, now: Time, timing: &Timing) -> Option<&'static str> {
-        if self.silent_until(timing).is_some_and(|until| now >= until) {
+    fn overdue(&self, now: Time, timing: &Timing, factor: u32) -> Option<&'static str> {
+        if self.silent_until(timing, factor).is_some_and(|until| now >= until) {
             return Some("ping timed out");
         }
-        if self.said_hello.is_none() && now >= self.since.after(HELLO_WITHIN) {
+        if self.said_hello.is_none() && now >= self.since.after(HELLO_WITHIN * factor) {
             return Some("the server never connected to the agent");
         }
         match self.duty {
@@ -414,12 +490,12 @@ impl Up {
         }
     }
 
-    fn deadline(&self, timing: &Timing) -> Time {
-        let hello = self.said_hello.is_none().then(|| self.since.after(HELLO_WITHIN));
+    fn deadline(&self, timing: &Timing, factor: u32) -> Time {
+        let hello = self.said_hello.is_none().then(|| self.since.after(HELLO_WITHIN * factor));
         let duty = match self.duty {
             Duty::Serve { serving: false, until, .. } | Duty::Drain { until, .. } => Some(until),
             Duty::Standby | Duty::Serve { .. } => None,
         };
-        [self.silent_until(timing), hello, duty].into_iter().flatten().fold(self.next_ping, Time::min)
+        [self.silent_until(timing, factor), hello, duty].into_iter().flatten().fold(self.next_ping, Time::min)
     }
 }

@@ -33,6 +33,8 @@ const REFUSED_MAX: usize = 1024;
 pub(super) struct Peer {
     process: Process,
     role: Role,
+    /// It is a server that has followed the journal.
+    has_started: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +46,7 @@ enum Role {
 
 impl AgentCore {
     pub(super) fn on_accepted(&mut self, conn: ConnId, process: Process) {
-        self.peers.insert(conn, Peer { process, role: Role::Guest });
+        self.peers.insert(conn, Peer { process, role: Role::Guest, has_started: false });
     }
 
     pub(super) fn on_gone(&mut self, conn: ConnId, out: &mut Vec<Output>) {
@@ -74,7 +76,9 @@ impl AgentCore {
         let is_exporter = self.exporter.process() == Some(peer.process);
         match (peer.role, message) {
             // Also of a child whose exit was heard of first.
-            (Role::Server, ToAgent::ServerFailed { reason }) => self.attempts.on_server_failed(now, reason),
+            (Role::Server, ToAgent::ServerFailed { reason }) => {
+                self.attempts.on_server_failed(now, reason, peer.has_started)
+            }
             // Commands that only talk to the server keep working: the operator needs them.
             (_, message @ (ToAgent::Pool | ToAgent::NeedServer { .. }))
                 if (message == ToAgent::Pool || is_exporter)
@@ -85,10 +89,16 @@ impl AgentCore {
             (Role::Guest, ToAgent::ServerHello { tcp }) => self.on_server_hello(conn, tcp, out),
             // Last words of an earlier child.
             (Role::Server, _) if self.child.conn() != Some(conn) => {}
-            (Role::Server, ToAgent::ServerStandby { ready }) => self.child.on_standby(ready),
+            (Role::Server, ToAgent::ServerStandby { ready }) => {
+                self.child.on_standby(ready);
+                if ready {
+                    self.peers.entry(conn).and_modify(|peer| peer.has_started = true);
+                    self.attempts.on_server_started();
+                }
+            }
             (Role::Server, ToAgent::ServerServing { term }) => self.child.on_serving(term),
             (Role::Server, ToAgent::ServerDrained) => self.child.on_drained(),
-            (Role::Server, ToAgent::Pong) => self.child.on_pong(),
+            (Role::Server, ToAgent::Pong) => self.child.on_pong(now, &self.config.timing),
             (Role::Guest | Role::Exporter, ToAgent::ExporterHello { instance, pid: _, nbd }) => {
                 let run = ClientRun { instance, process: peer.process };
                 self.on_exporter_hello(now, conn, run, nbd, out);

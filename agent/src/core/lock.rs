@@ -231,7 +231,8 @@ impl AgentCore {
                 .refusal()
                 .or_else(|| self.server_refusal.clone())
                 .or_else(|| self.lockd_trouble.clone())
-                .or_else(|| self.attempts.trouble()),
+                .or_else(|| self.attempts.trouble())
+                .or_else(|| self.child.trouble()),
             nbd: self.exporter.nbd.clone(),
             wishes: self.wishes.published(),
         }

@@ -165,6 +165,11 @@ impl AgentCore {
         self.settle(now, out);
     }
 
+    /// The shell calls this before each step. `is_running` is called only if the step would kill the server for its silence.
+    pub fn excuse_busy_server(&mut self, now: Time, is_running: impl FnOnce(Process) -> bool) {
+        self.child.excuse_if_busy(now, &self.config.timing, is_running);
+    }
+
     /// When to step again at the latest, if nothing else happens.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
@@ -273,7 +278,8 @@ impl AgentCore {
 
     fn situation(&self) -> Situation<'_> {
         let may = self.members.known && self.priority > 0 && self.could_serve();
-        let place = || self.members.place(&self.config.node, self.priority, self.attempts.is_in_trouble());
+        let is_in_trouble = || self.attempts.is_in_trouble() || self.child.trouble().is_some();
+        let place = || self.members.place(&self.config.node, self.priority, is_in_trouble());
         let duty = self.child.process().and_then(|(_, term)| term).filter(|term| self.child.has_term(*term));
         Situation {
             node: &self.config.node,

@@ -1,6 +1,8 @@
 //! Reads from `/proc` what the threads of a process are doing.
 
-use std::fs::{DirEntry, read_dir, read_to_string};
+use std::fs::{DirEntry, read_dir};
+
+use csnap_transport::whole;
 
 use crate::core::{Activity, Process};
 
@@ -10,15 +12,24 @@ const STORAGE_WAITS: [&str; 6] = ["request_wait_answer", "fuse", "nfs", "rpc", "
 /// A process or thread that cannot be examined counts as busy.
 pub(super) fn of(process: Process) -> Activity {
     let of_entry = |thread: DirEntry| {
-        let read = |name| read_to_string(thread.path().join(name)).unwrap_or_default();
+        let read = |name| whole::text(thread.path().join(name)).unwrap_or_default();
         of_thread(&read("stat"), &read("wchan"))
     };
     let threads = read_dir(format!("/proc/{}/task", process.pid)).into_iter().flatten().flatten();
     threads.map(of_entry).max().unwrap_or(Activity::Busy)
 }
 
+/// Whether the main thread runs, or waits for a processor.
+pub(super) fn is_running(process: Process) -> bool {
+    whole::text(format!("/proc/{}/stat", process.pid)).is_ok_and(|stat| state_in(&stat) == Some('R'))
+}
+
+fn state_in(stat: &str) -> Option<char> {
+    stat.rsplit_once(") ")?.1.chars().next()
+}
+
 fn of_thread(stat: &str, wchan: &str) -> Activity {
-    match stat.rsplit_once(") ").and_then(|(_, fields)| fields.chars().next()) {
+    match state_in(stat) {
         Some('T') => Activity::Stopped,
         // The kernel shows 0 if it withholds the name.
         Some('S') if wchan.len() > 1 && !STORAGE_WAITS.iter().any(|part| wchan.contains(part)) => {

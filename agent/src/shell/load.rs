@@ -1,5 +1,6 @@
 //! Measures how busy the processors are that the agent may run on, from `proc_stat(5)`.
 
+use csnap_transport::whole;
 use rustix::thread::{CpuSet, sched_getaffinity};
 
 use crate::core::Process;
@@ -21,9 +22,8 @@ impl LoadMeter {
     /// The percentage since the last call, less what the process `without` used. `None` if the two readings cannot be compared.
     pub(super) fn measure(&mut self, without: Option<Process>) -> Option<u8> {
         let allowed = sched_getaffinity(None).ok()?;
-        let now = host_ticks(&std::fs::read_to_string("/proc/stat").ok()?, |cpu| {
-            cpu < CpuSet::MAX_CPU && allowed.is_set(cpu)
-        });
+        let now =
+            host_ticks(&whole::text("/proc/stat").ok()?, |cpu| cpu < CpuSet::MAX_CPU && allowed.is_set(cpu));
         let own = without.and_then(|process| process_ticks(process.pid)).unwrap_or(0);
         let (before, _, own_before) =
             self.last.replace((now, without, own)).filter(|(_, process, _)| *process == without)?;

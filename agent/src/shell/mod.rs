@@ -276,8 +276,9 @@ impl Agent {
         let mut outputs = Vec::new();
         inputs.extend(self.lockd.take_inputs());
         while let Some(input) = inputs.pop_front() {
-            self.core.step(now(), input, &mut outputs);
-
+            let now = now();
+            self.core.excuse_busy_server(now, activity::is_running);
+            self.core.step(now, input, &mut outputs);
             for output in outputs.drain(..) {
                 inputs.extend(self.carry_out(output)?);
                 inputs.extend(self.lockd.take_inputs());

@@ -10,6 +10,7 @@ use csnap_proto::redo;
 use csnap_proto::{Chunk, ChunkRange, Epoch, InstanceId, Layer};
 use csnap_storage::posix::boot_id;
 use csnap_storage::{Access, Storage, StorageError, VolumeStorage};
+use csnap_transport::whole;
 use tracing::warn;
 
 use crate::core::{Redo, ThinHead};
@@ -103,12 +104,12 @@ impl RedoFiles {
 
 fn marks_a_loss(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == redo::MARK_EXTENSION)
-        && std::fs::read(path).is_ok_and(|mark| redo::marked_time(&mark).is_some())
+        && whole::file(path).is_ok_and(|mark| redo::marked_time(&mark).is_some())
 }
 
 fn read_verified(path: &Path) -> std::io::Result<(Epoch, Vec<ChunkRange>)> {
     let (epoch, runs) = read(&mut File::open(path)?)?;
-    let checksum = match std::fs::read(path.with_extension(redo::CHECKSUM_EXTENSION)) {
+    let checksum = match whole::file(path.with_extension(redo::CHECKSUM_EXTENSION)) {
         // The writer was of an earlier release.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok((epoch, runs)),
         checksum => checksum?,

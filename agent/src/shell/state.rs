@@ -12,6 +12,7 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 use csnap_storage::posix::boot_id;
+use csnap_transport::whole;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -128,7 +129,7 @@ fn lock(path: &Path) -> anyhow::Result<File> {
 }
 
 fn read(path: &Path) -> io::Result<Option<StateFile>> {
-    let bytes = match std::fs::read(path) {
+    let bytes = match whole::file(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),

@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use csnap_transport::whole;
+
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 static PATH: OnceLock<PathBuf> = OnceLock::new();
@@ -31,9 +33,7 @@ pub async fn replaced() {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         if let (Ok(false), Ok(path)) = (is_run_by(std::process::id()), path())
-            && tokio::process::Command::new(path)
-                .arg("--version")
-                .output()
+            && whole::output(tokio::process::Command::new(path).arg("--version"))
                 .await
                 .is_ok_and(|output| output.status.success())
         {

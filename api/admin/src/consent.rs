@@ -135,6 +135,8 @@ pub enum Loss {
         /// The volume.
         volume: Name,
     },
+    /// A host's keyring would be sealed without a TPM, so its system disk alone would open it.
+    Tpm,
 }
 
 fn as_text<S: serde::Serializer>(value: &impl fmt::Display, serializer: S) -> Result<S::Ok, S::Error> {
@@ -198,6 +200,7 @@ impl fmt::Display for Loss {
             Self::Encryption { volume } => {
                 write!(f, "store the data of the encrypted volume {volume} without encryption")
             }
+            Self::Tpm => write!(f, "seal the keyring without a TPM, so that the system disk alone opens it"),
             Self::Locks => write!(f, "forget all locks and keys"),
         }
     }

@@ -1,4 +1,6 @@
 //! What to do about a problem. A cure ends with at most one command, which runs as printed.
+//!
+//! A command that gives something up is a *last resort*. It follows the milder advice in the text, and is never the command to copy.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,6 +8,8 @@ use serde::{Deserialize, Serialize};
 pub struct Cure {
     advice: String,
     command: Option<Command>,
+    #[serde(default)]
+    is_last_resort: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -18,12 +22,17 @@ enum Command {
 impl Cure {
     /// `advice` leads up to the command, as in "start it, or run".
     pub fn csnap(advice: impl Into<String>, arguments: impl Into<String>) -> Self {
-        Self { advice: advice.into(), command: Some(Command::Csnap(arguments.into())) }
+        Self { advice: advice.into(), command: Some(Command::Csnap(arguments.into())), is_last_resort: false }
+    }
+
+    /// As [`Self::csnap`], for a command that gives up a replica, a host or data.
+    pub fn last_resort(advice: impl Into<String>, arguments: impl Into<String>) -> Self {
+        Self { is_last_resort: true, ..Self::csnap(advice, arguments) }
     }
 
     /// The same for another program.
     pub fn program(advice: impl Into<String>, line: impl Into<String>) -> Self {
-        Self { advice: advice.into(), command: Some(Command::Other(line.into())) }
+        Self { advice: advice.into(), command: Some(Command::Other(line.into())), is_last_resort: false }
     }
 
     /// A cure that a server has sent. The protocol has only its text.
@@ -44,14 +53,14 @@ impl Cure {
         });
         (
             command.as_ref().map_or_else(|| self.advice.clone(), |line| format!("{} {line}", self.advice)),
-            command,
+            command.filter(|_| !self.is_last_resort),
         )
     }
 }
 
 impl From<String> for Cure {
     fn from(advice: String) -> Self {
-        Self { advice, command: None }
+        Self { advice, command: None, is_last_resort: false }
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use csnap_proto::{MULTI, SHARED, Target, VolumeId};
+use csnap_transport::whole;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -86,8 +87,7 @@ pub async fn troubles(agent: &Path) -> Vec<String> {
 fn has_devices() -> bool {
     let mut disks = std::fs::read_dir("/sys/block").into_iter().flatten().flatten();
     disks.any(|disk| {
-        std::fs::read_to_string(disk.path().join("backend"))
-            .is_ok_and(|text| text.starts_with("csnap-devices "))
+        whole::text(disk.path().join("backend")).is_ok_and(|text| text.starts_with("csnap-devices "))
     })
 }
 

@@ -178,6 +178,10 @@ impl Survey {
             (true, true) if may_need_recovery && self.members().iter().any(is_lacking) => or_recover(
                 "start or repair the other replicas; if no majority can be complete again".to_owned(),
             ),
+            (true, true) if self.members().iter().all(|member| self.answers(member)) => Cure::csnap(
+                "wait for the stores' election; if it lasts, check the network between them, and see",
+                "store show",
+            ),
             (true, true) if may_need_recovery => or_recover(format!("{network}; if they are lost for good")),
             (true, true) => Cure::csnap(format!("{network}; see"), "store show"),
         }
@@ -188,7 +192,7 @@ impl Survey {
         let replica = member.replica.as_ref();
         let failure = replica.and_then(|replica| replica.failure.as_deref());
         let or_remove = |advice: &str| match self.leader() {
-            Some(_) => Cure::csnap(
+            Some(_) => Cure::last_resort(
                 format!("{advice}; if it is lost for good, run"),
                 format!("store remove {}", member.node),
             ),

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use csnap_proto::Name;
+use csnap_transport::whole;
 use serde::{Deserialize, Serialize};
 
 use super::{Cure, PoolName};
@@ -147,6 +148,8 @@ pub struct HostSummary {
     pub ambiguous_repositories: BTreeSet<Name>,
     /// The ids of the master keys that each running server has, by its name.
     pub keys: BTreeMap<String, BTreeSet<String>>,
+    /// What guards the keyring of each running host.
+    pub seals: BTreeMap<Name, String>,
     /// The host that renews certificates, and their lifetime in seconds.
     pub authority: Option<(Name, i64)>,
     /// The host daemons of the other members, those that answer first.
@@ -157,7 +160,7 @@ pub struct HostSummary {
 
 impl HostSummary {
     fn load(file: &Path) -> Self {
-        std::fs::read(file).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
+        whole::file(file).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
     }
 
     /// `None` unless `dir` has the sockets of a member of a cluster.
@@ -175,6 +178,7 @@ impl HostSummary {
             problems,
             repositories: None,
             keys: BTreeMap::new(),
+            seals: BTreeMap::new(),
             silent: Vec::new(),
             clocks: Vec::new(),
             links_down: BTreeSet::new(),

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use csnap_control::lockd::Lockds;
 use csnap_control::node::NodeConfig;
+use csnap_transport::whole;
 use csnap_transport::{Address, SOCKET_PATH_BYTES_MAX, Tls, TlsConfig, Unreached, config_file, listener};
 use serde::Deserialize;
 
@@ -77,7 +78,7 @@ pub fn own_certificate(dir: &Path) -> anyhow::Result<Option<Tls>> {
 
 /// Loads the `[tls]` table of a file.
 pub fn load_tls(path: &Path) -> anyhow::Result<Tls> {
-    let file: TlsFile = config_file::parse(&std::fs::read_to_string(path)?).map_err(anyhow::Error::msg)?;
+    let file: TlsFile = config_file::parse(&whole::text(path)?).map_err(anyhow::Error::msg)?;
     file.tls.check("tls").and_then(|()| Tls::load(&file.tls)).map_err(anyhow::Error::msg)
 }
 
@@ -164,7 +165,7 @@ fn socket_in(dir: &Path) -> Option<Address> {
 pub fn read(path: &Path) -> Option<String> {
     let metadata = std::fs::metadata(path).ok()?;
     let ours = metadata.is_file() && metadata.len() <= FILE_BYTES_MAX;
-    ours.then(|| std::fs::read_to_string(path).ok()).flatten()
+    ours.then(|| whole::text(path).ok()).flatten()
 }
 
 fn lines(text: &str) -> Vec<SocketAddr> {

@@ -132,6 +132,7 @@ async fn backup(
     // An open snapshot cannot be deleted.
     let snapshot = Box::pin(crate::keys::attach_unlocked(session, &config, target)).await?;
     let copied = async {
+        crate::verify::demand_checksum_files(session, &config.pool, &snapshot).await?;
         let id = diff::token_of_open(session, &snapshot).await?.to_string();
         let kept =
             Vec::from_iter(snapshot.geometry().snapshot.map(|epoch| (snapshot.geometry().volume, epoch)));

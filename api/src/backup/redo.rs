@@ -204,6 +204,7 @@ fn read_padded(file: &File, offset: u64, length: usize) -> io::Result<Vec<u8>> {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
 mod tests {
     use super::*;
 

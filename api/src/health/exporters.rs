@@ -74,15 +74,8 @@ fn hung_requests(seen: &Observation) -> Vec<Finding> {
 }
 
 pub(super) fn guests(seen: &Observation) -> Vec<Finding> {
-    let contested = seen.status.volumes.iter().flatten().filter(|volume| volume.is_contested).map(|volume| {
-        let owners = Vec::from_iter(volume.owners.iter().map(ToString::to_string)).join(", ");
-        warning(
-            format!("{} is in use by several movable guests: {owners}", volume.name),
-            "unless this is a live migration, stop all but one, and check its file systems",
-        )
-    });
     let refused = seen.local.iter().flat_map(|node| &node.refused_guests);
-    contested.chain(refused.map(|why| warning(why, Cure::csnap("see", "history")))).collect()
+    refused.map(|why| warning(why, Cure::csnap("see", "history"))).collect()
 }
 
 /// The guests of this host whose requests get no answer for a known reason.

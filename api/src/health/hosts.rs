@@ -88,9 +88,9 @@ pub(super) fn lost_host(seen: &Observation, host: &Name) -> (Finding, bool) {
     }
     let storage_fences = seen.is_on_ceph || seen.status.daemons.stores.is_some();
     let cure = if !held.is_empty() && !storage_fences {
-        Cure::csnap("start the host, or power it off and run", format!("node fence {host} --fenced"))
+        Cure::last_resort("start the host, or power it off and run", format!("node fence {host} --fenced"))
     } else if seen.has_members() && !seen.lacks_lock_quorum() && !seen.has_store_outage() {
-        Cure::csnap("start the host; if it is lost for good, run", format!("cluster remove {host}"))
+        Cure::last_resort("start the host; if it is lost for good, run", format!("cluster remove {host}"))
     } else {
         "start the host".into()
     };
@@ -120,7 +120,10 @@ pub(super) fn quorum(seen: &Observation) -> Vec<Finding> {
         let summary = lockds.map(|lockds| format!(": {}", lockds.summary())).unwrap_or_default();
         let start = "start a majority of the lockds, or all of them in a new cluster";
         let cure = match seen.has_members() {
-            true => Cure::csnap(format!("{start}; if their hosts are lost for good, run"), "cluster recover"),
+            true => Cure::last_resort(
+                format!("{start}; if their hosts are lost for good, run"),
+                "cluster recover",
+            ),
             false => Cure::csnap(format!("{start}; see"), "lockd show"),
         };
         return vec![warning(format!("lockd has no quorum, so no server can take over{summary}"), cure)];
@@ -145,7 +148,7 @@ pub(super) fn quorum(seen: &Observation) -> Vec<Finding> {
         let cure = match seen.has_members() {
             _ if is_wiped => Cure::csnap("it has lost its directory, so run", format!("lockd add {name}")),
             true => Cure::program(format!("on {name}, run"), "systemctl restart csnap-lockd"),
-            false => Cure::csnap("start it, or run", format!("lockd remove {name}")),
+            false => Cure::last_resort("start it, or run", format!("lockd remove {name}")),
         };
         warning(format!("a lockd is down: {}", lockds.summary()), cure)
     };

@@ -42,7 +42,7 @@ fn of_mirror(Mirror { name, volumes, trouble, peer_trouble, is_paired, .. }: &Mi
         )),
         (.., Some(_)) if !is_paired => Some(warning(
             format!("the mirror {name} has no second site"),
-            Cure::csnap("use its token there, or run", format!("mirror remove {name}")),
+            Cure::last_resort("use its token there, or run", format!("mirror remove {name}")),
         )),
         (.., Some(volumes)) => {
             let what =

@@ -14,7 +14,7 @@ mod target;
 mod unpack;
 
 use std::fs::File;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::Path;
 
@@ -44,11 +44,30 @@ pub(crate) enum Content {
     Container(Container),
 }
 
+/// What the new volume makes of an image's bytes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Secrecy {
+    Plain,
+    /// The volume encrypts them, so they must not reach this host's disks.
+    Encrypted,
+    /// They are the ciphertext of a volume with the same key.
+    Ciphertext,
+}
+
+/// Appends the sector by which an import knows ciphertext, also through a pipe or under another name.
+pub(crate) fn mark_as_ciphertext(image: &Path) -> std::io::Result<()> {
+    let mut mark = signature::CIPHERTEXT_MAGIC.to_vec();
+    mark.resize(signature::SECTOR_BYTES, 0);
+    let mut file = File::options().append(true).open(image)?;
+    file.write_all(&mark).and_then(|()| file.sync_all())
+}
+
 /// Reads `file`, or else opens `path`. Blocks, also for as long as a pipe takes.
 pub(crate) fn open(
     file: Option<File>,
     path: &Path,
     format: Option<Format>,
+    secrecy: Secrecy,
     events: Events,
 ) -> anyhow::Result<Image> {
     let mut source = Source::of_file(file.map_or_else(|| open_file(path), Ok)?)?;
@@ -80,15 +99,19 @@ pub(crate) fn open(
     let content = match (found, format) {
         // A dmg is known by its end, which a stream shows too late.
         (Format::Raw, Some(Format::Dmg)) => {
-            Content::Container(Container::open(source.into_file()?, Format::Dmg)?)
+            Content::Container(Container::open(source.into_file(secrecy)?, Format::Dmg)?)
         }
-        (Format::Raw, None | Some(Format::Raw | Format::Vhd)) => {
-            Content::Raw(Raw::new(source, format, path, as_it_is(&compression), events)?)
-        }
+        (Format::Raw, None | Some(Format::Raw | Format::Vhd)) => Content::Raw(Raw::new(
+            source,
+            (format, secrecy == Secrecy::Ciphertext),
+            path,
+            as_it_is(&compression),
+            events,
+        )?),
         (found, Some(wanted)) if found != wanted => {
             bail!("--format is {wanted}, but the image looks like {found}")
         }
-        (found, _) => Content::Container(Container::open(source.into_file()?, found)?),
+        (found, _) => Content::Container(Container::open(source.into_file(secrecy)?, found)?),
     };
     Ok(Image { content, compression })
 }
@@ -129,8 +152,12 @@ pub(crate) fn expect_unused(path: &Path) -> anyhow::Result<Option<File>> {
 /// What a file is, unless it is a raw disk.
 pub(crate) fn container_of(file: File) -> anyhow::Result<Option<String>> {
     let source = Source::of_file(file)?;
-    let is_fixed_vhd = source.tail()?.is_some_and(|(tail, _)| tail.starts_with(signature::VHD_MAGIC));
+    let tail = source.tail()?.unwrap_or_default().0;
+    let is_fixed_vhd = tail.starts_with(signature::VHD_MAGIC);
     Ok(match source.kind()? {
+        _ if tail.starts_with(signature::CIPHERTEXT_MAGIC) => {
+            Some("the ciphertext of an encrypted volume".to_owned())
+        }
         Kind::Disk(Format::Raw) => is_fixed_vhd.then(|| "a vhd image".to_owned()),
         Kind::Disk(format) => Some(format!("a {format} image")),
         Kind::Compressed(program) => Some(format!("compressed with {program}")),

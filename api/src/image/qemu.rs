@@ -31,6 +31,9 @@ const INFO_WITHIN: Duration = Duration::from_secs(30);
 const CPU_SECONDS: u64 = 30;
 const CPU_SECONDS_PER_GIB: u64 = 1200;
 
+/// The longest output of qemu-img. The map of an image with two million extents fits.
+const OUTPUT_BYTES_MAX: u64 = 256 << 20;
+
 /// Exit statuses of `qemu-img check` for an image that is whole: no fault, leaked clusters, and no check for this format.
 const CHECK_PASSED: [i32; 3] = [0, 3, 63];
 
@@ -125,7 +128,9 @@ impl Container {
         let child = command.spawn().context("cannot start qemu-img")?;
         // Closes this process's copy of `stdout`.
         drop(command);
-        let output = child.wait_with_output().await?;
+        let output = csnap_transport::whole::wait(child, [OUTPUT_BYTES_MAX; 2])
+            .await
+            .context("cannot read what qemu-img says")?;
         ensure!(
             output.status.code() != Some(NOT_FOUND),
             "it is a {} image, which needs qemu-img; install it (package qemu-utils)",

@@ -9,7 +9,7 @@ use anyhow::{bail, ensure};
 use bytes::Bytes;
 use csnap_proto::blob::is_zero;
 
-use super::signature::{Format, SECTOR_BYTES, VHD_MAGIC, field, is_dmg};
+use super::signature::{CIPHERTEXT_MAGIC, Format, SECTOR_BYTES, VHD_MAGIC, field, is_dmg};
 use super::source::Source;
 use crate::copy::PIECE_BYTES;
 use crate::event::Events;
@@ -50,6 +50,8 @@ pub(crate) struct Batch {
 struct Rules {
     head: Vec<u8>,
     format: Option<Format>,
+    /// The image is imported with the key of its ciphertext.
+    is_ciphertext: bool,
     /// The format that the file's name suggests.
     named: Option<Format>,
     /// How the user overrides a refusal.
@@ -60,13 +62,19 @@ struct Rules {
 impl Raw {
     pub(super) fn new(
         source: Source,
-        format: Option<Format>,
+        (format, is_ciphertext): (Option<Format>, bool),
         path: &Path,
         as_it_is: String,
         events: Events,
     ) -> anyhow::Result<Self> {
-        let rules =
-            Rules { head: source.head.clone(), format, named: format_in_name(path), as_it_is, events };
+        let rules = Rules {
+            head: source.head.clone(),
+            format,
+            is_ciphertext,
+            named: format_in_name(path),
+            as_it_is,
+            events,
+        };
         let whole = source.tail()?.map(|(tail, length)| rules.judge(&tail, length)).transpose()?;
         let (file, mut reader) = (source.file()?, source.into_reader());
         Ok(Self { next: read_piece(&mut reader)?, reader, file, rules, whole, offset: 0 })
@@ -121,7 +129,9 @@ impl Raw {
                 self.rules.judge(&last_piece[last_piece.len().saturating_sub(SECTOR_BYTES)..], read)?,
             ),
         };
-        let footer = if format == Format::Vhd { SECTOR_BYTES as u64 } else { 0 };
+        let last_sector = &last_piece[last_piece.len().saturating_sub(SECTOR_BYTES)..];
+        let is_marked = self.rules.is_ciphertext && last_sector.starts_with(CIPHERTEXT_MAGIC);
+        let footer = if format == Format::Vhd || is_marked { SECTOR_BYTES as u64 } else { 0 };
         ensure!(read == length + footer, "the image changed size while it was being read");
         Ok(length)
     }
@@ -159,7 +169,13 @@ fn format_in_name(path: &Path) -> Option<Format> {
 impl Rules {
     /// The length of the disk and the format, of an image of `length` bytes that ends in `tail`.
     fn judge(&self, tail: &[u8], length: u64) -> anyhow::Result<(u64, Format)> {
-        if self.format == Some(Format::Raw) {
+        if tail.starts_with(CIPHERTEXT_MAGIC) && (self.is_ciphertext || self.format != Some(Format::Raw)) {
+            ensure!(
+                self.is_ciphertext,
+                "it is the ciphertext of an encrypted volume; import it as a file NAME.xts, beside the NAME.xts.key that csnap salvage has written"
+            );
+            return Ok((length - SECTOR_BYTES as u64, Format::Raw));
+        } else if self.format == Some(Format::Raw) {
             return Ok((length, Format::Raw));
         }
         let as_it_is = &self.as_it_is;

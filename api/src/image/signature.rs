@@ -13,6 +13,10 @@ pub(super) const SECTOR_BYTES: usize = 512;
 /// Begins the footer of every VHD, and the header of a dynamic one.
 pub(super) const VHD_MAGIC: &[u8] = b"conectix";
 
+/// Begins the sector that follows the disk in a salvaged image of an encrypted volume.
+pub(super) const CIPHERTEXT_MAGIC: &[u8] =
+    b"csnap: the sectors before this one are encrypted with aes-xts-plain64\n";
+
 /// The format of a disk image. It is parsed from, and displayed as, its name in lower case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]

@@ -7,7 +7,9 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use csnap_proto::blob::is_zero;
+use rustix::fs::{MemfdFlags, memfd_create};
 
+use super::Secrecy;
 use super::signature::{self, HEAD_BYTES, Kind, SECTOR_BYTES};
 
 /// What overrides every guess.
@@ -78,22 +80,28 @@ impl Source {
         }
     }
 
-    /// qemu-img must seek, so a stream is first stored in a file without a name.
-    pub(super) fn into_file(self) -> anyhow::Result<File> {
+    /// qemu-img must seek, so a stream is first stored in a file without a name. For an encrypted volume, that file is in memory.
+    pub(super) fn into_file(self, secrecy: Secrecy) -> anyhow::Result<File> {
         if let Rest::File(file, _) = self.rest {
             return Ok(file);
         }
         let dir = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
         let cannot = || {
-            format!(
-                "cannot store the unpacked image in {}; set TMPDIR to a directory with room",
-                dir.display()
-            )
+            match secrecy {
+            Secrecy::Plain => format!("cannot store the unpacked image in {}; set TMPDIR to a directory with room", dir.display()),
+            _ => "cannot keep the image in memory, and its plaintext must not reach a disk; convert it to raw at its source, or import it from an uncompressed file".to_owned(),
+        }
         };
-        let (file, mut reader, mut length) =
-            (tempfile::tempfile_in(&dir).with_context(cannot)?, self.into_reader(), 0);
+        let (file, mut room_bytes) = match secrecy {
+            Secrecy::Plain => (tempfile::tempfile_in(&dir).with_context(cannot)?, u64::MAX),
+            _ => (memfd_create("image", MemfdFlags::CLOEXEC)?.into(), available_memory_bytes()? / 2),
+        };
+        let (mut reader, mut length) = (self.into_reader(), 0);
         while let piece @ [_, ..] = &read_head(&mut reader)?[..] {
             if !is_zero(piece) {
+                let left = room_bytes.checked_sub(piece.len() as u64);
+                room_bytes =
+                    left.context("it needs more than half of the available memory").with_context(cannot)?;
                 file.write_all_at(piece, length).with_context(cannot)?;
             }
             length += piece.len() as u64;
@@ -101,6 +109,12 @@ impl Source {
         file.set_len(length).with_context(cannot)?;
         Ok(file)
     }
+}
+
+fn available_memory_bytes() -> anyhow::Result<u64> {
+    let table = csnap_transport::whole::text("/proc/meminfo")?;
+    let kib = |line: &str| line.strip_prefix("MemAvailable:")?.split_whitespace().next()?.parse::<u64>().ok();
+    Ok(table.lines().find_map(kib).context("/proc/meminfo lacks MemAvailable")? << 10)
 }
 
 fn read_head(from: &mut impl Read) -> std::io::Result<Vec<u8>> {

@@ -3,28 +3,22 @@
 //! Invariants: a key wraps nothing before the operator's copy is durable, and is retired only when it wraps nothing in any pool.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::{ErrorKind, Read, Write};
 use std::path::Path;
 
 use anyhow::Context;
 use csnap_admin::installed::Installed;
-use csnap_backup::format::{lock, unlock};
-use csnap_backup::shell::System;
-use csnap_keys::{Home, KeyId, KeyLabel, Keyring, Root, Secret, Standing, pool};
+use csnap_keys::{Home, KeyId, KeyLabel, Keyring, PoolRoots, Root, Secret, Standing, Succession, pool};
 use csnap_proto::Name;
 use csnap_proto::message::label::KEY;
 
-use super::{Keying, coded, label_of, newest_root, of_image, open_pool, require_feature};
+use super::copy::{self, id_in, write_new};
+use super::{
+    Keying, check_new_passphrase, coded, label_of, newest_root, of_image, open_pool, require_feature,
+};
 use crate::cluster::Cluster;
 use crate::error::{Result, fail};
 use crate::session::Session;
 use crate::{MirrorRole, Volume, mirror, trash};
-
-/// The first line of the operator's copy, before the key's id.
-const TITLE: &str = "csnap master key ";
-
-const COPY_BYTES_MAX: u64 = 4096;
 
 /// A master key that this host has, or that volumes need.
 #[derive(Clone, Debug)]
@@ -51,6 +45,8 @@ pub enum MasterKeyState {
     Added,
     /// This host lacks it.
     Missing,
+    /// A former key that opens nothing in the pools. A restored file has brought it back to this host.
+    Retired,
 }
 
 /// A pool's roots, each with the volumes that need it.
@@ -102,16 +98,48 @@ pub(crate) async fn needed(
     Ok(needed)
 }
 
-pub(crate) fn has_unfinished_change(keyring: &Keyring) -> bool {
-    !keyring.superseded().is_empty()
+async fn roots_of(session: &Session) -> anyhow::Result<PoolRoots> {
+    let pool = open_pool(session).await?;
+    Ok((pool.toml.id, pool::roots(&pool.storage).await.map_err(coded)?))
+}
+
+pub(crate) async fn has_unfinished_change(session: &Session, keyring: &Keyring) -> anyhow::Result<bool> {
+    if keyring.keys().next().is_none() {
+        return Ok(false);
+    }
+    let pools = [roots_of(session).await?];
+    Ok(Succession::of(&pools, keyring).is_changing(&pools, keyring))
 }
 
 impl Cluster {
-    fn key_home(&self) -> Home {
+    pub(crate) fn key_home(&self) -> Home {
         Home::of(self.dir())
     }
 
-    fn keyring(&self) -> anyhow::Result<Keyring> {
+    async fn roots_of_all_pools(&self) -> anyhow::Result<Vec<PoolRoots>> {
+        let mut all = Vec::new();
+        for pool in self.pools() {
+            let read = async {
+                let session = pool.session().await?;
+                let roots = roots_of(&session).await;
+                anyhow::Ok(session.finish(roots).await?)
+            };
+            all.push(read.await.with_context(|| format!("the pool {}", pool.pool_name()))?);
+        }
+        Ok(all)
+    }
+
+    /// The cluster's current master key, if it has one.
+    pub(super) async fn current_master_key(&self) -> anyhow::Result<Option<Secret>> {
+        let keyring = self.keyring()?;
+        if keyring.keys().next().is_none() {
+            return Ok(None);
+        }
+        let current = Succession::of(&self.roots_of_all_pools().await?, &keyring).current;
+        current.map(|id| held(&keyring, id)).transpose()
+    }
+
+    pub(crate) fn keyring(&self) -> anyhow::Result<Keyring> {
         self.key_home().load().map_err(coded)
     }
 
@@ -147,18 +175,18 @@ impl Cluster {
                 let found = self::needed(&session, &volumes, &mirrors).await;
                 needed.extend(session.finish(found).await?.into_keys());
             }
-            match (keyring.current(), needed.iter().find(|id| keyring.secret(**id).is_err())) {
-                (Some(key), _) if id_in(file)? == Some(key.id()) => {}
-                (Some(key), _) => fail!(
-                    Exists,
-                    "the cluster has the master key {}; to replace it, run csnap key change",
-                    key.id()
-                ),
+            let succession = Succession::of(&self.roots_of_all_pools().await?, &keyring);
+            let current = succession.current.filter(|id| keyring.secret(*id).is_ok());
+            match (current, needed.iter().find(|id| keyring.secret(**id).is_err())) {
+                (Some(id), _) if id_in(file)? == Some(id) => {}
+                (Some(id), _) => {
+                    fail!(Exists, "the cluster has the master key {id}; to replace it, run csnap key change")
+                }
                 (None, Some(id)) => fail!(
                     Exists,
                     "volumes are encrypted with the master key {id}; give its copy to csnap key add"
                 ),
-                (None, None) => self.begin_key(file, passphrase)?,
+                (None, None) => self.begin_key(file, passphrase, succession)?,
             }
             self.rewrap_all().await
         };
@@ -166,7 +194,7 @@ impl Cluster {
     }
 
     /// Replaces the master key, and writes the operator's copy of the new one to `file`. Guests can run meanwhile. After an error or a
-    /// cancellation, a second call finishes the same change. Returns the new key's id.
+    /// cancellation, a second call with the same file finishes the change. Another file always gets a new key. Returns the new key's id.
     ///
     /// `share` is called when the new key exists, and before anything needs it.
     pub async fn change_master_key(
@@ -176,21 +204,27 @@ impl Cluster {
         share: impl AsyncFnOnce(),
     ) -> Result<String> {
         let change = async {
-            let (keyring, census) = (self.keyring()?, self.census_of_all_pools().await?);
-            let Some(current) = keyring.current() else {
+            let (keyring, pools) = (self.keyring()?, self.roots_of_all_pools().await?);
+            let succession = Succession::of(&pools, &keyring);
+            let Some(id) = succession.current else {
                 fail!(NotFound, "this host has no master key; run csnap key init, or csnap key add")
             };
-            if id_in(file)? == Some(current.id()) && !has_unfinished_change(&keyring) {
+            let (current, is_repeated) = (held(&keyring, id)?, id_in(file)? == Some(id));
+            for root in pools.iter().flat_map(|(_, roots)| roots).filter(|root| root.master == id) {
+                root.rewrapped(&keyring, &current).map_err(coded)?;
+            }
+            if !is_repeated {
+                self.begin_key(file, passphrase, succession)?;
+            } else if succession.is_changing(&pools, &keyring) {
+                check_new_passphrase(passphrase)?;
+                write_copy(file, &current, &succession.former, passphrase)?;
+            } else if succession.to_retire(&keyring).is_empty() {
                 fail!(
                     Exists,
                     "{} has the current key, and no change is unfinished; for a new key, name another file",
                     file.display()
                 );
             }
-            for (root, _) in census.iter().filter(|(root, _)| root.master == current.id()) {
-                root.rewrapped(&keyring, current).map_err(coded)?;
-            }
-            self.begin_key(file, passphrase)?;
             share().await;
             self.rewrap_all()
                 .await
@@ -199,48 +233,39 @@ impl Cluster {
         Ok(Box::pin(change).await?)
     }
 
-    fn begin_key(&self, file: &Path, passphrase: &str) -> anyhow::Result<()> {
-        if passphrase.is_empty() {
-            fail!(Invalid, "the passphrase is empty");
-        }
-        let present = id_in(file)?;
+    fn begin_key(&self, file: &Path, passphrase: &str, before: Succession) -> anyhow::Result<()> {
+        check_new_passphrase(passphrase)?;
+        let (present, replaces) = (id_in(file)?, before.former.into_iter().chain(before.current).collect());
         let secret = self.update_keyring(|keyring| keyring.draft(present))?;
-        let text =
-            [format!("{TITLE}{}\n", secret.id()).into_bytes(), lock(*secret.bytes(), passphrase, &System)]
-                .concat();
-        let written = if present == Some(secret.id()) {
-            csnap_transport::file::replace(file, text)
-        } else {
-            write_new(file, &text)
-        };
-        if written.is_err() {
+        if let Err(error) = write_copy(file, &secret, &replaces, passphrase) {
             self.update_keyring(Keyring::retire_drafts)?;
+            return Err(error);
         }
-        written.with_context(|| format!("cannot write {}", file.display()))?;
-        self.update_keyring(|keyring| keyring.make_current(secret))
+        self.update_keyring(|keyring| keyring.add_own(secret, replaces))
     }
 
     /// Lets the current key wrap all that the former ones did, and retires those.
     async fn rewrap_all(&self) -> anyhow::Result<String> {
         let keyring = self.keyring()?;
-        let current = keyring.current().context("the key was removed meanwhile")?;
+        let succession = Succession::of(&self.roots_of_all_pools().await?, &keyring);
+        let current = held(&keyring, succession.current.context("the key was removed meanwhile")?)?;
         // A move may bring a root from a pool that is yet to be rewrapped to one that is done.
         for pool in [self.pools(), self.pools()].concat() {
             let rewrap = async {
                 let (volumes, mut session) = (pool.volumes().await?, pool.session().await?);
-                let done = Box::pin(rewrap(&mut session, &volumes, &keyring, current)).await;
+                let done = Box::pin(rewrap(&mut session, &volumes, &keyring, (&current, &succession))).await;
                 anyhow::Ok(session.finish(done).await?)
             };
             rewrap.await.with_context(|| format!("the pool {}", pool.pool_name()))?;
         }
-        self.update_keyring(|now| keyring.superseded().into_iter().for_each(|id| now.retire(id)))?;
+        self.update_keyring(|now| succession.to_retire(&keyring).into_iter().for_each(|id| now.retire(id)))?;
         Ok(current.id().to_string())
     }
 
     /// Gives a pool that was just added what it needs for encrypted volumes, if the cluster has a master key.
     #[doc(hidden)]
     pub async fn prepare_for_encryption(&self) -> Result<()> {
-        if self.keyring()?.current().is_none() {
+        if self.current_master_key().await?.is_none() {
             return Ok(());
         }
         let session = self.session().await?;
@@ -252,21 +277,18 @@ impl Cluster {
     /// one becomes its own. The cluster need not run. Returns the key's id.
     pub fn add_master_key(&self, file: &Path, passphrase: &str) -> Result<String> {
         let add = || {
-            let lines = lines_of(file)?;
-            let [title, rest @ ..] = &lines[..] else { fail!(Invalid, "it is empty") };
-            if !title.starts_with(TITLE) {
-                fail!(Invalid, "it is not a file that csnap key init or csnap key change has written");
-            }
-            csnap_keys::keep_out_of_core_dumps();
-            let secret = Secret::new(unlock((rest.join("\n") + "\n").as_bytes(), passphrase)?);
+            let (secret, replaces) = copy::open(file, passphrase)?;
             let id = secret.id().to_string();
-            self.update_keyring(|keyring| {
-                if keyring.current().is_some() {
-                    return keyring.add(secret);
-                }
-                keyring.make_current(secret);
-                self.events.notice(&format!("{id} is now the cluster's own key; if it is an old one, add the newest too, and run csnap key change"));
-            })?;
+            let add = |keyring: &mut Keyring| {
+                let own = replaces.iter().copied().find(|id| keyring.came_as_own(*id));
+                keyring.add(secret, replaces);
+                own
+            };
+            if let Some(own) = self.update_keyring(add)? {
+                self.events.notice(&format!(
+                    "the key {id} has replaced this cluster's key {own}; run csnap key change, so that the replaced key opens nothing here either"
+                ));
+            }
             anyhow::Ok(id)
         };
         Ok(add().with_context(|| format!("cannot add the key in {}", file.display()))?)
@@ -281,7 +303,7 @@ impl Cluster {
             .find(|key| key.id == id && key.state != MasterKeyState::Missing)
         {
             None => fail!(NotFound, "this host has no master key {id}; see csnap key list"),
-            Some(key) if key.state != MasterKeyState::Added => {
+            Some(key) if ![MasterKeyState::Added, MasterKeyState::Retired].contains(&key.state) => {
                 fail!(Invalid, "{id} is the cluster's own key; run csnap key change")
             }
             Some(key) if key.volumes > 0 => {
@@ -294,14 +316,21 @@ impl Cluster {
     /// The master keys that this host has, or that a volume of any pool needs. The current one is first.
     pub async fn master_keys(&self) -> Result<Vec<MasterKey>> {
         let (keyring, census) = (self.keyring()?, self.census_of_all_pools().await?);
-        let state = |standing, secret| match standing {
-            _ if Some(secret) == keyring.current() => MasterKeyState::Current,
-            Standing::Added => MasterKeyState::Added,
-            _ => MasterKeyState::Changing,
+        let pools = self.roots_of_all_pools().await?;
+        let succession = Succession::of(&pools, &keyring);
+        let is_outdated = |id| {
+            let is_it = |pool, root: &Root| root.master == id && succession.is_outdated(pool, root, &keyring);
+            pools.iter().any(|(pool, roots)| roots.iter().any(|root| is_it(*pool, root)))
+        };
+        let state = |standing, id| match standing {
+            _ if Some(id) == succession.current => MasterKeyState::Current,
+            _ if standing == Standing::Draft || is_outdated(id) => MasterKeyState::Changing,
+            Standing::Own(_) if succession.has(id) => MasterKeyState::Retired,
+            _ => MasterKeyState::Added,
         };
         let used = census.iter().filter(|(_, users)| !users.is_empty());
         let mut states = BTreeMap::from_iter(used.map(|(root, _)| (root.master, MasterKeyState::Missing)));
-        states.extend(keyring.keys().map(|(standing, secret)| (secret.id(), state(standing, secret))));
+        states.extend(keyring.keys().map(|(standing, secret)| (secret.id(), state(standing, secret.id()))));
         let volumes =
             |id| census.iter().filter(|(root, _)| root.master == id).map(|(_, users)| users.len()).sum();
         let mut keys = Vec::from_iter(states.into_iter().map(|(id, state)| MasterKey {
@@ -311,11 +340,6 @@ impl Cluster {
         }));
         keys.sort_by_key(|key| key.state);
         Ok(keys)
-    }
-
-    /// Stores this host's keys as a systemd credential from now on, which a TPM guards if the host has one.
-    pub fn seal_master_keys(&self) -> Result<()> {
-        Ok(self.key_home().seal().map_err(coded)?)
     }
 
     /// Sets whether this pool encrypts new volumes unless they are told otherwise, and returns the setting. `None` only asks.
@@ -368,7 +392,7 @@ async fn rewrap(
     session: &mut Session,
     volumes: &[Volume],
     keyring: &Keyring,
-    current: &Secret,
+    (current, succession): (&Secret, &Succession),
 ) -> anyhow::Result<()> {
     let (pool, volumes) = (open_pool(session).await?, without_copies(volumes, &mirror::list(session).await?));
     let volumes = with_trash(session, volumes).await?;
@@ -376,7 +400,7 @@ async fn rewrap(
     for (root, users) in census(session, &volumes).await? {
         let is_taken_over =
             !users.is_empty() && root.master != current.id() && keyring.secret(root.master).is_ok();
-        let is_outdated = is_taken_over || keyring.superseded().contains(&root.master);
+        let is_outdated = is_taken_over || succession.is_outdated(pool.toml.id, &root, keyring);
         let root = if is_outdated { root.rewrapped(keyring, current).map_err(coded)? } else { root };
         // An interrupted change may have left one copy behind.
         pool::save(&pool.storage, &root).await.map_err(coded)?;
@@ -384,40 +408,25 @@ async fn rewrap(
     Ok(())
 }
 
-/// Without the byte order mark and the line ends of an editor or a password manager.
-fn lines_of(file: &Path) -> std::io::Result<Vec<String>> {
-    let mut bytes = Vec::new();
-    File::open(file)?.take(COPY_BYTES_MAX).read_to_end(&mut bytes)?;
-    let text = String::from_utf8_lossy(&bytes);
-    Ok(text
-        .trim_start_matches('\u{feff}')
-        .lines()
-        .map(|line| line.trim().to_owned())
-        .filter(|line| !line.is_empty())
-        .collect())
+/// The secret of the cluster's current key.
+fn held(keyring: &Keyring, id: KeyId) -> anyhow::Result<Secret> {
+    let Ok(secret) = keyring.secret(id) else {
+        fail!(Denied, "this host lacks the cluster's master key {id}; give its copy to csnap key add")
+    };
+    Ok(secret.clone())
 }
 
-/// The key that a file is a copy of. Refuses to look at a pipe or a device.
-fn id_in(file: &Path) -> anyhow::Result<Option<KeyId>> {
-    match file.metadata() {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Ok(found) if !found.is_file() => {
-            fail!(Invalid, "{} is not a regular file; name a new file", file.display())
-        }
-        _ => {
-            let lines = lines_of(file).with_context(|| format!("cannot read {}", file.display()))?;
-            Ok(lines.first().and_then(|title| title.strip_prefix(TITLE)?.parse().ok()))
-        }
-    }
-}
-
-/// A private file that appears whole, and replaces none.
-fn write_new(file: &Path, content: &[u8]) -> std::io::Result<()> {
-    let file = std::path::absolute(file)?;
-    let dir = file.parent().ok_or(ErrorKind::IsADirectory)?;
-    let mut draft = tempfile::NamedTempFile::new_in(dir)?;
-    draft.write_all(content)?;
-    draft.as_file().sync_all()?;
-    draft.persist_noclobber(&file)?;
-    File::open(dir)?.sync_all()
+/// Replaces only an earlier copy of the same key.
+fn write_copy(
+    file: &Path,
+    secret: &Secret,
+    replaces: &BTreeSet<KeyId>,
+    passphrase: &str,
+) -> anyhow::Result<()> {
+    let text = copy::text_of(secret, replaces, passphrase);
+    let written = match id_in(file)? == Some(secret.id()) {
+        true => csnap_transport::file::replace(file, text),
+        false => write_new(file, &text),
+    };
+    written.with_context(|| format!("cannot write {}", file.display()))
 }

@@ -2,7 +2,9 @@
 //!
 //! An attachment has the stored bytes unless it is [unlocked](attach_unlocked). So moves, streams, mirrors, rollbacks and checks need no key.
 
+mod copy;
 mod master;
+mod seal;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,9 +17,11 @@ use csnap_pool::term::Pool;
 use csnap_proto::message::label::{KEY, Labels};
 use csnap_proto::{Target, VolumeId};
 use csnap_storage::pool::PoolStorage;
+use csnap_transport::whole;
 
 pub use self::master::{MasterKey, MasterKeyState};
 pub(crate) use self::master::{has_unfinished_change, needed};
+use crate::cluster::Cluster;
 use crate::copy::attach;
 use crate::error::{Code, Error, fail};
 use crate::label;
@@ -56,8 +60,29 @@ pub(crate) async fn open_pool(session: &Session) -> anyhow::Result<Pool<PoolStor
     pool::open(&pool::path_of(&session.agent).await?).await
 }
 
+fn dir_of(session: &Session) -> &Path {
+    session.agent.parent().unwrap_or(Path::new(""))
+}
+
 fn home(session: &Session) -> Home {
-    Home::of(session.agent.parent().unwrap_or(Path::new("")))
+    Home::of(dir_of(session))
+}
+
+/// Refuses a passphrase that its owner could not type from a note of it.
+pub(crate) fn check_new_passphrase(passphrase: &str) -> anyhow::Result<()> {
+    let is_invisible = |it: &char| {
+        it.is_control()
+            || it.is_whitespace() && *it != ' '
+            || matches!(it, '\u{ad}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
+    };
+    if passphrase.is_empty() {
+        fail!(Invalid, "the passphrase is empty");
+    } else if let Some(found) = passphrase.chars().find(is_invisible) {
+        fail!(Invalid, "the passphrase has the invisible character U+{:04X}; remove it", u32::from(found));
+    } else if passphrase.trim() != passphrase {
+        fail!(Invalid, "the passphrase begins or ends with a space; remove it");
+    }
+    Ok(())
 }
 
 /// An exporter of 0.4 would write plaintext to an encrypted volume.
@@ -107,9 +132,10 @@ impl Keying {
 async fn newest_root(session: &Session, pool: &Pool<PoolStorage>) -> anyhow::Result<Root> {
     let mut root = csnap_keys::pool::newest(&pool.storage, pool.toml.id, None).await.map_err(coded)?;
     if root.is_none() {
-        let keyring = home(session).load().map_err(coded)?;
+        let cluster = Cluster::new(dir_of(session));
+        let current = Box::pin(cluster.current_master_key()).await?;
         root =
-            csnap_keys::pool::newest(&pool.storage, pool.toml.id, keyring.current()).await.map_err(coded)?;
+            csnap_keys::pool::newest(&pool.storage, pool.toml.id, current.as_ref()).await.map_err(coded)?;
     }
     let Some(root) = root else {
         fail!(
@@ -190,14 +216,15 @@ pub(crate) fn of_image(image: &Path) -> anyhow::Result<Option<VolumeKey>> {
         return Ok(None);
     }
     let file = key_file_of(image);
-    let text = std::fs::read_to_string(&file)
-        .with_context(|| format!("it is encrypted, and needs {}", file.display()))?;
+    let text =
+        whole::text(&file).with_context(|| format!("it is encrypted, and needs {}", file.display()))?;
     text.parse().map(Some).map_err(coded).with_context(|| file.display().to_string())
 }
 
-/// Writes what is needed to open a salvaged image, besides the master key.
+/// Marks a salvaged image as ciphertext, and writes what is needed to open it, besides the master key.
 #[doc(hidden)]
 pub async fn record_key_of(image: &Path, storage: &PoolStorage, label: &str) -> anyhow::Result<()> {
+    crate::image::mark_as_ciphertext(image)?;
     let key = csnap_keys::pool::key_of(storage, label.parse()?).await.map_err(coded)?;
     Ok(csnap_transport::file::replace(&key_file_of(image), format!("{key}\n"))?)
 }

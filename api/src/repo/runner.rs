@@ -16,6 +16,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use csnap_admin::installed::HostSummary;
 use csnap_backup::core::RepositoryPolicy;
+use csnap_keys::{Home, REPOSITORY};
 use csnap_proto::message::policy::{PolicyRequest, TEXT_BYTES_MAX};
 use csnap_proto::{Name, RequestToken};
 use csnap_transport::os::draw;
@@ -48,7 +49,7 @@ const AWAY_AFTER_FAILURE: Duration = Duration::from_secs(25);
 /// Whether the node whose sockets are in `dir` has a repository.
 #[must_use]
 pub fn is_needed(dir: &std::path::Path) -> bool {
-    super::settings::names(dir).is_ok_and(|names| !names.is_empty())
+    Home::of(dir).peek().is_ok_and(|keyring| keyring.names_after(REPOSITORY).next().is_some())
 }
 
 /// Runs until this host's repositories change, or the process is fenced. It should then be started again.

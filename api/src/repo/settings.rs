@@ -1,7 +1,6 @@
-//! The repositories that a host knows: one file for each, with its location and its secrets.
+//! The repositories that a host knows: one entry of its keyring for each, with the location and the secrets.
 
 use std::fs::{self, DirBuilder, File};
-use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,8 +10,9 @@ use csnap_admin::installed::Installed;
 use csnap_backup::format::Key;
 use csnap_backup::shell::{CacheDirectory, Directory, S3, S3Options, System};
 use csnap_backup::{Store, core};
+use csnap_keys::REPOSITORY;
 use csnap_proto::Name;
-use csnap_transport::secret;
+use csnap_transport::whole;
 use nix::unistd::User;
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +20,7 @@ use super::handle::Repository;
 use crate::base::check_owner;
 use crate::cluster::Cluster;
 use crate::error::{Result, fail, unless_missing};
+use crate::keys::{check_new_passphrase, coded};
 
 /// Where a repository is. It is displayed without secrets.
 #[derive(Clone, Debug, Serialize, Deserialize, derive_more::Display)]
@@ -48,7 +49,7 @@ impl Location {
     }
 }
 
-/// The content of `repos/NAME.toml`.
+/// A repository's entry in the keyring.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Settings {
     /// When it was changed, if it is [shared](super::sharing) with the other hosts.
@@ -73,7 +74,7 @@ impl Cluster {
             if self.prepare_to_add(name)?.is_some() {
                 fail!(Exists, "this host has a repository of that name; see csnap repo list");
             }
-            check_passphrase(passphrase)?;
+            passphrase.into_iter().try_for_each(check_new_passphrase)?;
             if let Location::Directory(path) = at {
                 check_mounted(&std::path::absolute(path)?)?;
                 self.make_directory(path)?;
@@ -117,7 +118,7 @@ impl Cluster {
             Some(shared) => {
                 drop(self.add_removals(name, [(shared.key.id(), self.next_change_ms(name))].into())?)
             }
-            None if self.settings_file(name).exists() => self.remove_settings(name)?,
+            None if self.repositories()?.contains(name) => self.remove_settings(name)?,
             None => drop(self.settings(name)?),
         }
         Ok(())
@@ -125,7 +126,7 @@ impl Cluster {
 
     /// The names of this host's repositories, sorted.
     pub fn repositories(&self) -> Result<Vec<Name>> {
-        Ok(names(self.dir())?)
+        Ok(self.keyring()?.names_after(REPOSITORY).filter_map(|name| name.parse().ok()).collect())
     }
 
     /// Where one of this host's repositories is. Does not contact it.
@@ -172,33 +173,28 @@ impl Cluster {
         dir.join("backup-cache").join(key.id())
     }
 
-    pub(super) fn settings_file(&self, name: &Name) -> PathBuf {
-        settings_dir(self.dir()).join(format!("{name}.toml"))
-    }
-
     pub(super) fn settings(&self, name: &Name) -> anyhow::Result<Settings> {
-        let path = self.settings_file(name);
-        let text = match fs::read_to_string(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                fail!(
-                    NotFound,
-                    "this host has no repository {name}; see csnap repo list, or add it with csnap repo add"
-                )
-            }
-            text => text.with_context(|| format!("cannot read {}", path.display()))?,
+        let keyring = self.keyring()?;
+        let Some(text) = keyring.named(&format!("{REPOSITORY}{name}")) else {
+            fail!(
+                NotFound,
+                "this host has no repository {name}; see csnap repo list, or add it with csnap repo add"
+            )
         };
-        secret::check_private(&path, &path.metadata()?)
-            .map_err(|why| crate::Error::new(crate::Code::Denied, why))?;
-        // The parser's message would quote the file.
-        toml::from_str(&text).or_else(|_| {
-            fail!(Invalid, "{} is damaged; move it away, and run csnap repo add", path.display())
+        // The parser's message would quote the secrets.
+        toml::from_str(text).or_else(|_| {
+            fail!(
+                Invalid,
+                "the settings of the repository {name} are damaged; remove it, and run csnap repo add"
+            )
         })
     }
 
     /// Returns the settings that the name has now.
     fn prepare_to_add(&self, name: &Name) -> anyhow::Result<Option<Settings>> {
         check_owner(name)?;
-        self.make_directory(&settings_dir(self.dir()))?;
+        // A repository must not be created unless its key can be kept.
+        self.key_home().update(|_| ()).map_err(coded)?;
         unless_missing(self.settings(name), true)
     }
 
@@ -218,8 +214,12 @@ impl Cluster {
         let _ = fchown(file, self.dir().metadata().ok().map(|dir| dir.uid()).or_else(of_package), None);
     }
 
-    pub(super) fn write_settings(&self, name: &Name, settings: &Settings) -> anyhow::Result<()> {
-        self.write_for_daemons(&self.settings_file(name), toml::to_string(settings)?)
+    /// `None` deletes them.
+    pub(super) fn write_settings(&self, name: &Name, settings: Option<&Settings>) -> anyhow::Result<()> {
+        let text = settings.map(toml::to_string).transpose()?;
+        self.key_home()
+            .update(|keyring| keyring.set_named(&format!("{REPOSITORY}{name}"), text))
+            .map_err(coded)
     }
 
     pub(super) fn write_for_daemons(&self, file: &Path, text: String) -> anyhow::Result<()> {
@@ -239,7 +239,10 @@ impl Cluster {
         let this_host =
             self.keeps_repositories_to_host || self.settings(name).is_ok_and(|known| known.this_host);
         let changed_ms = (!this_host).then(|| self.next_change_ms(name));
-        self.write_settings(name, &Settings { changed_ms, this_host, location, key: opened.key().clone() })?;
+        self.write_settings(
+            name,
+            Some(&Settings { changed_ms, this_host, location, key: opened.key().clone() }),
+        )?;
         let repository = self.handle(name, opened);
         // Another repository may have had the name.
         repository.correct_last_backups(&[]).await;
@@ -247,27 +250,13 @@ impl Cluster {
     }
 }
 
-/// Of the node whose sockets are in `dir`. The nodes of one `csnap up` share it.
-fn settings_dir(dir: &Path) -> PathBuf {
+/// Where the node whose sockets are in `dir` keeps what is no secret. The nodes of one `csnap up` share it.
+pub(super) fn settings_dir(dir: &Path) -> PathBuf {
     match Installed::running_in(dir) {
         Some(node) => node.host().config.join("repos"),
         None if dir.join("agent.toml").exists() && dir.join("../up.toml").exists() => dir.join("../repos"),
         None => dir.join("repos"),
     }
-}
-
-pub(super) fn names(dir: &Path) -> anyhow::Result<Vec<Name>> {
-    names_ending_in(dir, ".toml")
-}
-
-pub(super) fn names_ending_in(dir: &Path, end: &str) -> anyhow::Result<Vec<Name>> {
-    let dir = settings_dir(dir);
-    let files = fs::read_dir(&dir).with_context(|| format!("cannot read {}", dir.display()));
-    let files = unless_missing(files, true)?.into_iter().flatten().flatten();
-    let mut names: Vec<_> =
-        files.filter_map(|file| Name::new(file.file_name().to_str()?.strip_suffix(end)?).ok()).collect();
-    names.sort();
-    Ok(names)
 }
 
 /// Backups under a mount point without its file system would land on this host's own disk.
@@ -277,7 +266,7 @@ fn check_mounted(path: &Path) -> anyhow::Result<()> {
     }
     let [wanted, mounted] =
         ["/etc/fstab", "/proc/self/mounts"].map(|table| {
-            let text = fs::read_to_string(table).unwrap_or_default();
+            let text = whole::text(table).unwrap_or_default();
             let rows = text.lines().filter(|line| !line.trim_start().starts_with('#'));
             Vec::from_iter(rows.filter_map(|line| {
                 Some(PathBuf::from(line.split_whitespace().nth(1)?.replace("\\040", " ")))
@@ -292,17 +281,10 @@ fn check_mounted(path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn check_passphrase(passphrase: Option<&str>) -> anyhow::Result<()> {
-    if passphrase == Some("") {
-        fail!(Invalid, "the passphrase is empty");
-    }
-    Ok(())
-}
-
 impl Repository {
     /// Changes the passphrase. The key stays the same, so other hosts need no change.
     pub async fn change_passphrase(&self, passphrase: &str) -> Result<()> {
-        check_passphrase(Some(passphrase))?;
+        check_new_passphrase(passphrase)?;
         Ok(self.named(self.core.change_passphrase(passphrase).await)?)
     }
 }

@@ -10,14 +10,17 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
-use anyhow::Context;
 use csnap_backup::Host;
 use csnap_backup::shell::System;
 use csnap_proto::Name;
+use csnap_transport::whole;
 use serde::{Deserialize, Serialize};
 
-use super::settings::{Settings, names_ending_in};
+use super::settings::{Settings, settings_dir};
 use crate::cluster::Cluster;
+
+/// The end of the name of the file with a name's [`Removals`].
+const REMOVED: &str = ".removed";
 
 /// When each repository that had a name was removed, by its id.
 type Removals = BTreeMap<String, u64>;
@@ -57,8 +60,9 @@ impl Cluster {
             };
             (name, summary)
         };
-        let names = [names_ending_in(self.dir(), ".toml")?, names_ending_in(self.dir(), ".removed")?];
-        Ok(names.into_iter().flatten().map(summary).collect())
+        let files = fs::read_dir(settings_dir(self.dir())).into_iter().flatten().flatten();
+        let removed = files.filter_map(|file| file.file_name().to_str()?.strip_suffix(REMOVED)?.parse().ok());
+        Ok(self.repositories()?.into_iter().chain(removed).map(summary).collect())
     }
 
     #[must_use]
@@ -74,8 +78,8 @@ impl Cluster {
         let is_newer = |own: Settings| {
             own.key == offered.key && own.changed_ms.is_some() && own.changed_ms < offered.changed_ms
         };
-        if !self.settings_file(name).exists() || self.settings(name).is_ok_and(is_newer) {
-            self.write_settings(name, &offered)?;
+        if !self.repositories()?.contains(name) || self.settings(name).is_ok_and(is_newer) {
+            self.write_settings(name, Some(&offered))?;
         }
         Ok(())
     }
@@ -103,19 +107,18 @@ impl Cluster {
     }
 
     pub(super) fn remove_settings(&self, name: &Name) -> anyhow::Result<()> {
-        let path = self.settings_file(name);
         if let Ok(settings) = self.settings(name) {
             let _ = fs::remove_dir_all(self.cache_dir(&settings.key));
         }
-        fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))
+        self.write_settings(name, None)
     }
 
     fn removals(&self, name: &Name) -> Removals {
-        let text = fs::read_to_string(self.removal_file(name));
+        let text = whole::text(self.removal_file(name));
         text.ok().and_then(|text| toml::from_str(&text).ok()).unwrap_or_default()
     }
 
     fn removal_file(&self, name: &Name) -> PathBuf {
-        self.settings_file(name).with_extension("removed")
+        settings_dir(self.dir()).join(format!("{name}{REMOVED}"))
     }
 }

@@ -95,6 +95,7 @@ impl Snapshots {
             return Ok(Changes::default());
         }
         let mut session = self.cluster.session().await?;
+        crate::verify::demand_checksum_files(&mut session, &self.config.pool, snapshot).await?;
         if let Some(base) = base {
             let (older, size_bytes) =
                 self.known.get(&(image.volume_id, base)).context("the base is unknown")?;

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use csnap_proto::message::policy::{self, TEXT_BYTES_MAX};
+use csnap_transport::whole;
 use jiff::fmt::strtime::BrokenDownTime;
 use jiff::tz::TimeZoneDatabase;
 
@@ -29,7 +30,7 @@ impl Zone {
     /// The last line of a zone's file is its rule for the future (RFC 8536).
     fn read(text: &str) -> Option<Self> {
         let name = TimeZoneDatabase::from_dir(ZONES).ok()?.get(text).ok()?.iana_name()?.to_owned();
-        let file = std::fs::read(Path::new(ZONES).join(&name)).ok()?;
+        let file = whole::file(Path::new(ZONES).join(&name)).ok()?;
         let rule = file.strip_prefix(b"TZif")?.strip_suffix(b"\n")?.rsplit(|byte| *byte == b'\n').next()?;
         let rule = String::from_utf8(rule.to_vec()).ok()?;
         (rule.len().max(name.len()) <= TEXT_BYTES_MAX).then_some(Self { name, rule })

@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use csnap_proto::{Caller, ClusterId};
+use csnap_transport::whole;
 use csnap_transport::{Address, Stream, Tls, Unreached};
 use tracing::{info, warn};
 
@@ -187,7 +188,7 @@ fn read(path: &Path) -> io::Result<Option<ClusterId>> {
     if length > REMEMBERED_BYTES_MAX {
         return Err(io::Error::other("too long for a cluster id"));
     }
-    std::fs::read_to_string(path)?.trim().parse().map(Some).map_err(io::Error::other)
+    whole::text(path)?.trim().parse().map(Some).map_err(io::Error::other)
 }
 
 /// Whole or not at all. A few bytes, once in the life of a node.

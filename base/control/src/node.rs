@@ -105,7 +105,7 @@ pub struct NodeConfig {
     #[serde(default = "default_ping_ms", deserialize_with = "quantity::millis")]
     pub ping_ms: u64,
     /// The agent kills a server that does not answer a ping within this time, from `ping_ms` to 60000 ms.
-    /// While the server loads its state, the timeout is 120 s.
+    /// A server that is busy gets longer, and the time grows while the host is overloaded.
     #[serde(default = "default_ping_timeout_ms", deserialize_with = "quantity::millis")]
     pub ping_timeout_ms: u64,
     /// When there is no server, a node waits this long for each node that ranks above it before it tries to

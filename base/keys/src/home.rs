@@ -1,16 +1,23 @@
 //! Where a host keeps its keyring: in a private file, or *sealed* as a systemd credential, with a plain copy in memory for the daemons.
+//!
+//! Invariant: a sealed host writes no secret to its disk in the clear. While it runs, its memory is the authority: no deletion or restore of
+//! the files on its disk changes its secrets or its seal, and the next update makes the disk agree again.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 use csnap_transport::file::{remove_drafts, replace, replace_with};
 use csnap_transport::secret::check_private;
+use csnap_transport::whole;
 use nix::unistd::User;
+use serde::Deserialize;
 
-use crate::{KeyError, Keyring, Result, keep_out_of_core_dumps};
+use crate::{KeyError, Keyring, Result, Seal, keep_out_of_core_dumps, migrate, seal};
+
+/// systemd limits a credential to 1 MiB.
+const KEYRING_BYTES_MAX: usize = 512 << 10;
 
 #[derive(Clone, Debug)]
 pub struct Home {
@@ -42,69 +49,145 @@ impl Home {
         self.dir.join("keyring.cred")
     }
 
-    /// A host stays sealed if its credential is deleted, so the keys that it gets again never lie on its disk.
+    /// Names the kind of seal. A host stays sealed if its credential is deleted, so the keys that it gets again never lie on its disk.
     fn marker(&self) -> PathBuf {
         self.dir.join("sealed")
     }
 
-    pub fn is_sealed(&self) -> bool {
-        self.in_memory.is_some() && (self.marker().exists() || self.credential().exists())
+    fn config(&self) -> &Path {
+        self.dir.parent().expect("the directory has a name")
     }
 
-    fn needs_unsealing(&self) -> bool {
+    /// The same in memory, from the first use of the keyring after a boot on.
+    fn known_marker(&self) -> Option<PathBuf> {
+        Some(self.in_memory.as_ref()?.with_file_name("sealed"))
+    }
+
+    fn is_sealed(&self) -> bool {
+        self.known_marker()
+            .is_some_and(|known| known.exists() || self.marker().exists() || self.credential().exists())
+    }
+
+    fn marked_seal(&self) -> Option<Seal> {
+        self.known_marker().and_then(|known| seal_in(&known)).or_else(|| seal_in(&self.marker()))
+    }
+
+    pub fn seal(&self) -> Seal {
+        match self.is_sealed() {
+            true => self.marked_seal().unwrap_or_else(|| migrate::seal_of(&self.credential())),
+            false => Seal::None,
+        }
+    }
+
+    /// Whether the keyring is sealed, and has not been unsealed since the boot.
+    pub fn is_locked(&self) -> bool {
         self.is_sealed() && !self.plain().exists() && self.credential().exists()
+    }
+
+    /// Whether [`Self::update`] has work to do even without a change: it unseals, seals again, and deletes a keyring that lies in the clear.
+    pub fn needs_update(&self) -> bool {
+        self.is_locked()
+            || self.is_sealed()
+                && (self.is_credential_stale() || self.on_disk().exists() || self.marked_seal().is_none())
+    }
+
+    /// A copy of the credential that has the same secrets as the keyring in memory.
+    fn known_credential(&self) -> PathBuf {
+        self.plain().with_extension("cred")
+    }
+
+    /// Whether the credential or the marker was deleted or restored since the boot, so that the next one would lose secrets.
+    fn is_credential_stale(&self) -> bool {
+        let is_known = |found| whole::file(self.known_credential()).is_ok_and(|known| known == found);
+        let agrees = || {
+            whole::file(self.credential()).is_ok_and(is_known)
+                && seal_in(&self.marker()) == self.marked_seal()
+        };
+        self.is_sealed() && self.plain().exists() && !agrees()
+    }
+
+    /// Whether secrets still lie in the files of 0.5.
+    pub fn has_former_files(&self) -> bool {
+        !migrate::files_in(self.config()).is_empty()
+    }
+
+    /// Moves those secrets into the keyring. No agent of 0.5 runs any more.
+    pub fn finish_migration(&self) -> Result<()> {
+        self.change(|_| (), false)
     }
 
     fn plain(&self) -> PathBuf {
         self.in_memory.clone().filter(|_| self.is_sealed()).unwrap_or_else(|| self.on_disk())
     }
 
-    /// The first call as root after a boot unseals the keyring.
+    /// The first call as root after a boot unseals the keyring, which can take a TPM seconds.
     pub fn load(&self) -> Result<Keyring> {
-        if self.needs_unsealing() { self.update(|keyring| keyring.clone()) } else { read(&self.plain()) }
+        if self.is_locked() { self.update(|keyring| keyring.clone()) } else { self.peek() }
+    }
+
+    /// As [`Self::load`], but it fails instead of unsealing.
+    pub fn peek(&self) -> Result<Keyring> {
+        if self.is_locked() {
+            return Err(self.locked("the host daemon has yet to unseal it"));
+        }
+        let mut keyring = read(&self.plain())?;
+        migrate::import(&mut keyring, self.config());
+        Ok(keyring)
     }
 
     pub fn update<T>(&self, change: impl FnOnce(&mut Keyring) -> T) -> Result<T> {
-        let _lock = self.lock()?;
-        self.unseal()?;
-        let before = read(&self.plain())?;
-        let mut after = before.clone();
-        let result = change(&mut after);
-        if after != before {
-            let text = text_of(&after);
-            if self.is_sealed() {
-                self.write_credential(&text)?;
-            }
-            self.write_plain(text.as_bytes())?;
-        }
-        Ok(result)
+        self.change(change, true)
     }
 
-    /// Deletes this host's keys, and no other's. It stays sealed.
-    pub fn forget(&self) -> Result<()> {
-        if !self.dir.exists() {
-            return Ok(());
-        }
+    fn change<T>(&self, change: impl FnOnce(&mut Keyring) -> T, spares_former_files: bool) -> Result<T> {
         let _lock = self.lock()?;
-        [self.credential(), self.plain(), self.on_disk()].iter().try_for_each(|file| remove(file))
+        let (stored, mut keyring) = self.open()?;
+        let result = change(&mut keyring);
+        if keyring != stored || self.is_credential_stale() || self.is_sealed() && self.marked_seal().is_none()
+        {
+            self.write(&keyring, self.seal())?;
+        }
+        self.remove_needless(&keyring, spares_former_files).map(|()| result)
+    }
+
+    /// The keyring is stored.
+    fn remove_needless(&self, keyring: &Keyring, spares_former_files: bool) -> Result<()> {
+        let former = migrate::needless(keyring, self.config(), spares_former_files);
+        former.into_iter().chain(self.is_sealed().then(|| self.on_disk())).try_for_each(|file| remove(&file))
+    }
+
+    /// Deletes all secrets of this host, and no other's. It stays sealed.
+    pub fn forget(&self) -> Result<()> {
+        let _lock = self.lock()?;
+        let former = migrate::files_in(self.config()).into_iter().map(|(_, file)| file);
+        former
+            .chain([self.known_credential(), self.credential(), self.plain(), self.on_disk()])
+            .try_for_each(|file| remove(&file))
+    }
+
+    /// Only an installed host has a place for the unsealed keyring.
+    pub fn can_be_sealed(&self) -> bool {
+        self.in_memory.is_some()
+    }
+
+    /// Fails with the reason if this host cannot seal a keyring with its TPM.
+    pub fn check_tpm(&self) -> io::Result<()> {
+        Seal::Tpm.encrypt("test").map(drop)
     }
 
     /// From now on, only this machine can decrypt the stored keyring.
-    pub fn seal(&self) -> Result<()> {
-        if self.in_memory.is_none() {
-            return Err(KeyError::Denied("only an installed host can seal its keys".to_owned()));
-        }
+    pub fn seal_with(&self, seal: Seal) -> Result<()> {
+        assert!(seal != Seal::None, "a sealed host stays sealed");
+        assert!(self.can_be_sealed(), "the caller has checked that");
         let _lock = self.lock()?;
-        self.unseal()?;
-        let mut keyring = read(&self.plain())?;
-        // A sealed host has that file again after a restore of /etc.
-        keyring.merge(read(&self.on_disk())?);
-        self.write_credential(&text_of(&keyring))?;
-        self.decrypt()
+        let (_, keyring) = self.open()?;
+        self.write(&keyring, seal)?;
+        self.remove_needless(&keyring, false)
     }
 
     /// Also removes the drafts of a killed writer, which may hold keys.
     fn lock(&self) -> Result<File> {
+        keep_out_of_core_dumps();
         let lock = || {
             make_directory(&self.dir)?;
             let dir = File::open(&self.dir)?;
@@ -115,37 +198,57 @@ impl Home {
         lock().map_err(cannot("use", &self.dir))
     }
 
-    /// Under the lock.
-    fn unseal(&self) -> Result<()> {
-        if self.needs_unsealing() { self.decrypt() } else { Ok(()) }
+    /// Under the lock. Returns the keyring as it is stored, and the same with the secrets of 0.5.
+    fn open(&self) -> Result<(Keyring, Keyring)> {
+        if self.is_locked() {
+            let sealed = whole::file(self.credential()).map_err(|why| self.locked(why))?;
+            self.write_plain(&seal::decrypt(&sealed).map_err(|why| self.locked(why))?)?;
+            self.note_credential(&sealed, self.marked_seal())?;
+        }
+        let stored = read(&self.plain())?;
+        // The file on the disk of a sealed host was restored, or left by a seal that was killed. It counts only if there is nothing else.
+        let mut keyring = if self.plain().exists() { stored.clone() } else { read(&self.on_disk())? };
+        migrate::import(&mut keyring, self.config());
+        Ok((stored, keyring))
     }
 
-    /// The plain file goes only here, when it has nothing to add to the decrypted credential. The copy in memory is written last, so the
-    /// next [`Self::load`] completes a seal that was killed.
-    fn decrypt(&self) -> Result<()> {
-        let (credential, marker) = (self.credential(), self.marker());
-        let text = fs::read(&credential).and_then(|sealed| systemd_creds("decrypt", &sealed)).map_err(|why| {
-            KeyError::Denied(format!(
-                "the master keys in {} are still sealed: {why}; see csnap health, and if this machine has lost its TPM, delete that file",
-                credential.display()
-            ))
-        })?;
-        if self.on_disk().exists()
-            && let (Ok(sealed), Ok(plain)) = (toml::from_slice::<Keyring>(&text), read(&self.on_disk()))
-            && sealed.includes(plain)
-        {
-            remove(&self.on_disk())?;
-        }
-        if !marker.exists() {
-            replace(&marker, "").map_err(cannot("write", &marker))?;
-        }
-        self.write_plain(&text)
+    fn note_credential(&self, sealed: &[u8], seal: Option<Seal>) -> Result<()> {
+        self.known_marker().zip(seal).map_or(Ok(()), |(known, seal)| mark(&known, seal))?;
+        replace(&self.known_credential(), sealed).map_err(cannot("write", &self.known_credential()))
     }
 
-    fn write_credential(&self, text: &str) -> Result<()> {
-        let credential = self.credential();
-        let sealed = systemd_creds("encrypt", text.as_bytes()).map_err(cannot("seal", &credential))?;
-        replace(&credential, sealed).map_err(cannot("write", &credential))
+    fn locked(&self, why: impl std::fmt::Display) -> KeyError {
+        KeyError::Denied(format!(
+            "the keyring in {} is still sealed: {why}; see csnap health, and if this machine has lost its TPM, delete that file",
+            self.credential().display()
+        ))
+    }
+
+    /// The copy in memory is written last, so it never has a secret that a reboot would lose.
+    fn write(&self, keyring: &Keyring, seal: Seal) -> Result<()> {
+        let (text, credential, marker) = (keyring.to_text(), self.credential(), self.marker());
+        if text.len() > KEYRING_BYTES_MAX {
+            let why = format!("it would be longer than the limit of {KEYRING_BYTES_MAX} bytes");
+            return Err(cannot("write", &self.plain())(io::Error::other(why)));
+        }
+        if seal == Seal::None {
+            return self.write_plain(text.as_bytes());
+        }
+        let cure = if seal == Seal::Tpm {
+            "; if this machine has lost its TPM, run csnap key seal --force"
+        } else {
+            ""
+        };
+        let failed = |why| cannot("seal", &credential)(io::Error::other(format!("{why}{cure}")));
+        let sealed = seal.encrypt(&text).map_err(failed)?;
+        // A credential that does not open must not take the place of the only other copy.
+        if self.marked_seal() != Some(seal) {
+            seal::decrypt(&sealed).map_err(failed)?;
+        }
+        replace(&credential, &sealed).map_err(cannot("write", &credential))?;
+        mark(&marker, seal)?;
+        self.write_plain(text.as_bytes())?;
+        self.note_credential(&sealed, Some(seal))
     }
 
     fn write_plain(&self, text: &[u8]) -> Result<()> {
@@ -163,26 +266,27 @@ impl Home {
     }
 }
 
+fn seal_in(marker: &Path) -> Option<Seal> {
+    Seal::deserialize(toml::Value::from(whole::text(marker).ok()?.trim())).ok()
+}
+
+fn mark(marker: &Path, seal: Seal) -> Result<()> {
+    let name = toml::Value::try_from(seal).expect("a plain value");
+    replace(marker, format!("{}\n", name.as_str().expect("a name"))).map_err(cannot("write", marker))
+}
+
 fn read(path: &Path) -> Result<Keyring> {
     let Some(found) = path.metadata().map(Some).or_else(absent).map_err(cannot("read", path))? else {
         return Ok(Keyring::default());
     };
     check_private(path, &found).map_err(KeyError::Denied)?;
     keep_out_of_core_dumps();
-    // The parser's message would quote the file.
-    toml::from_slice(&fs::read(path).map_err(cannot("read", path))?).map_err(|_| {
+    Keyring::parse(&whole::file(path).map_err(cannot("read", path))?).ok_or_else(|| {
         KeyError::Damaged(format!(
-            "{} is damaged; move it away, and unless another host has the keys, run csnap key add",
+            "{} is damaged; move it away, and unless another host has the secrets, run csnap key add and csnap repo add",
             path.display()
         ))
     })
-}
-
-fn text_of(keyring: &Keyring) -> String {
-    format!(
-        "# The master keys of csnap's encrypted volumes.\n{}",
-        toml::to_string(keyring).expect("plain values")
-    )
 }
 
 /// The daemons must be able to enter it, whatever the umask.
@@ -202,22 +306,8 @@ fn absent<T>(error: io::Error) -> io::Result<Option<T>> {
 }
 
 fn cannot(verb: &str, path: &Path) -> impl FnOnce(io::Error) -> KeyError {
-    move |error| KeyError::Denied(format!("cannot {verb} the master keys in {}: {error}", path.display()))
+    move |error| KeyError::Denied(format!("cannot {verb} the keyring in {}: {error}", path.display()))
 }
 
-/// A keyring fits the pipe.
-fn systemd_creds(verb: &str, input: &[u8]) -> io::Result<Vec<u8>> {
-    keep_out_of_core_dumps();
-    let mut command = Command::new("systemd-creds");
-    command
-        .args([verb, "--name=csnap-keys", "-", "-"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let mut child = command.spawn().map_err(|error| io::Error::other(format!("systemd-creds: {error}")))?;
-    // If it has failed early, its own message says why.
-    let _ = child.stdin.take().expect("it is piped").write_all(input);
-    let output = child.wait_with_output()?;
-    let why = || io::Error::other(String::from_utf8_lossy(&output.stderr).trim().replace('\n', " "));
-    output.status.success().then(|| output.stdout.clone()).ok_or_else(why)
-}
+#[cfg(test)]
+mod tests;

@@ -1,111 +1,98 @@
-//! The master keys that a host has. Hosts merge their keyrings, and of two entries for one key the higher version wins.
+//! The secrets that a host keeps: master keys, and the [named](Keyring::named) secrets of repositories and webhooks.
 //!
-//! Invariant: a host gives up a key only if some host has retired that very key.
+//! The keyring is a cache. Hosts merge their master keys, and of two entries for one key the higher version wins. Which key is the current
+//! one follows from the pools and from the operator's copy; see [`Succession`](crate::Succession).
+//!
+//! Invariant: a host gives up a master key only if some host has retired that very key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::{KeyError, KeyId, Result, Secret};
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Keyring(BTreeMap<KeyId, Entry>);
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Entry {
-    version: u32,
-    standing: Standing,
-    secret: Option<Secret>,
+/// Only the master keys are serialised with it, because each other kind of secret has its own rules for passing it on.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[serde(transparent)]
+pub struct Keyring {
+    pub(crate) masters: BTreeMap<KeyId, Entry>,
+    #[serde(skip)]
+    #[debug(skip)]
+    pub(crate) named: BTreeMap<String, String>,
 }
 
-/// Of two changes that were made at once, the later variant wins.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Entry {
+    version: u32,
+    pub(crate) standing: Standing,
+    secret: Option<Secret>,
+    /// All keys that the key's cluster had before it. `None` in an entry of 0.5, until it is migrated.
+    #[serde(default)]
+    pub(crate) replaces: Option<BTreeSet<KeyId>>,
+}
+
+/// How a key came to the hosts. Of two changes that were made at once, the later variant wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Standing {
     Retired,
-    /// Another cluster's key, or a former one. It only opens volumes.
+    /// The operator has added it beside the cluster's own key. It stays until the operator removes it.
     Added,
     /// The operator may have no copy yet, so it wraps nothing.
     Draft,
-    /// The cluster's own key of this generation. The newest is the current one, and an older one shows an unfinished change.
+    /// It came as the cluster's own key, after this many others. The change that replaces it also retires it.
     Own(u32),
 }
 
-/// A keyring without its secrets. Hosts with equal summaries have nothing to exchange.
+/// The master keys of a keyring without their secrets. Hosts with equal summaries have nothing to exchange.
 pub type Summary = BTreeMap<KeyId, (u32, Standing)>;
 
 impl Keyring {
     pub fn summary(&self) -> Summary {
-        self.0.iter().map(|(id, entry)| (*id, (entry.version, entry.standing))).collect()
+        self.masters.iter().map(|(id, entry)| (*id, (entry.version, entry.standing))).collect()
     }
 
+    /// Takes in another host's master keys.
     pub fn merge(&mut self, other: Self) {
         let is_valid = |id: &KeyId, entry: &Entry| {
             entry.secret.as_ref().map(Secret::id) == (entry.standing != Standing::Retired).then_some(*id)
         };
-        for (id, entry) in other.0.into_iter().filter(|(id, entry)| is_valid(id, entry)) {
-            if self.0.get(&id).is_none_or(|own| (own.version, own.standing) < (entry.version, entry.standing))
-            {
-                self.0.insert(id, entry);
+        for (id, entry) in other.masters.into_iter().filter(|(id, entry)| is_valid(id, entry)) {
+            let rank = |entry: &Entry| (entry.version, entry.standing);
+            if self.masters.get(&id).is_none_or(|own| rank(own) < rank(&entry)) {
+                self.masters.insert(id, entry);
             }
         }
     }
 
-    /// Whether `other` has nothing to add.
-    pub(crate) fn includes(&self, other: Self) -> bool {
-        let mut both = self.clone();
-        both.merge(other);
-        both == *self
-    }
-
-    /// Without the retired ones.
+    /// The master keys, without the retired ones.
     pub fn keys(&self) -> impl Iterator<Item = (Standing, &Secret)> {
-        self.0.values().filter_map(|entry| Some((entry.standing, entry.secret.as_ref()?)))
+        self.masters.values().filter_map(|entry| Some((entry.standing, entry.secret.as_ref()?)))
     }
 
     pub fn secret(&self, id: KeyId) -> Result<&Secret> {
-        self.0.get(&id).and_then(|entry| entry.secret.as_ref()).ok_or(KeyError::Missing(id))
+        self.masters.get(&id).and_then(|entry| entry.secret.as_ref()).ok_or(KeyError::Missing(id))
     }
 
-    /// Oldest first.
-    fn own(&self) -> Vec<(u32, &Secret)> {
-        let mut own =
-            Vec::from_iter(self.keys().filter_map(|(it, secret)| {
-                if let Standing::Own(nth) = it { Some((nth, secret)) } else { None }
-            }));
-        own.sort_by_key(|(generation, _)| *generation);
-        own
+    pub fn came_as_own(&self, id: KeyId) -> bool {
+        self.masters.get(&id).is_some_and(|entry| matches!(entry.standing, Standing::Own(_)))
     }
 
-    pub(crate) fn is_own(&self, id: KeyId) -> bool {
-        self.0.get(&id).is_some_and(|entry| matches!(entry.standing, Standing::Own(_)))
+    fn set(&mut self, id: KeyId, standing: Standing, secret: Option<Secret>, replaces: BTreeSet<KeyId>) {
+        let version = self.masters.get(&id).map_or(0, |entry| entry.version.saturating_add(1));
+        self.masters.insert(id, Entry { version, standing, secret, replaces: Some(replaces) });
     }
 
-    pub fn current(&self) -> Option<&Secret> {
-        Some(self.own().pop()?.1)
-    }
-
-    /// The keys that an unfinished change is to retire.
-    pub fn superseded(&self) -> Vec<KeyId> {
-        self.own().into_iter().rev().skip(1).map(|(_, secret)| secret.id()).collect()
-    }
-
-    fn set(&mut self, id: KeyId, standing: Standing, secret: Option<Secret>) {
-        let version = self.0.get(&id).map_or(0, |entry| entry.version.saturating_add(1));
-        self.0.insert(id, Entry { version, standing, secret });
-    }
-
-    /// The key that is to become the current one. An interrupted command gets the same again: the key of an unfinished change, or the draft
-    /// that it has `written`. No other draft is used, because a host that was lost since may have it.
+    /// A key that is to become the current one. An interrupted command gets the draft that it has `written` again. No other draft is used,
+    /// because a host that was lost since may have it.
     pub fn draft(&mut self, written: Option<KeyId>) -> Secret {
-        let unfinished = self.current().filter(|_| !self.superseded().is_empty());
         let resumed = self.keys().find(|(it, secret)| *it == Standing::Draft && Some(secret.id()) == written);
-        if let Some(secret) = unfinished.or(resumed.map(|(_, secret)| secret)) {
+        if let Some((_, secret)) = resumed {
             return secret.clone();
         }
         self.retire_drafts();
         let secret = Secret::random();
-        self.set(secret.id(), Standing::Draft, Some(secret.clone()));
+        self.set(secret.id(), Standing::Draft, Some(secret.clone()), BTreeSet::new());
         secret
     }
 
@@ -114,21 +101,78 @@ impl Keyring {
         Vec::from_iter(drafts).into_iter().for_each(|id| self.retire(id));
     }
 
-    pub fn make_current(&mut self, secret: Secret) {
-        if self.current() != Some(&secret) {
-            let generation = self.own().pop().map_or(0, |(generation, _)| generation.saturating_add(1));
-            self.set(secret.id(), Standing::Own(generation), Some(secret));
-        }
+    /// Takes in a key of the cluster itself, which comes after the keys that it `replaces`.
+    pub fn add_own(&mut self, secret: Secret, replaces: BTreeSet<KeyId>) {
+        let standing = Standing::Own(u32::try_from(replaces.len()).unwrap_or(u32::MAX));
+        self.set(secret.id(), standing, Some(secret), replaces);
     }
 
-    pub fn add(&mut self, secret: Secret) {
-        if self.secret(secret.id()).is_err() {
-            self.set(secret.id(), Standing::Added, Some(secret));
+    /// Takes in the key of an operator's copy. The first key that a host ever has counts as the cluster's own, unless the pools say otherwise.
+    pub fn add(&mut self, secret: Secret, replaces: BTreeSet<KeyId>) {
+        let id = secret.id();
+        if !self.masters.contains_key(&id) && !self.masters.keys().any(|other| self.came_as_own(*other)) {
+            self.add_own(secret, replaces);
+        } else if self.secret(id).is_err() {
+            self.set(id, Standing::Added, Some(secret), replaces);
         }
     }
 
     pub fn retire(&mut self, id: KeyId) {
-        self.set(id, Standing::Retired, None);
+        self.set(id, Standing::Retired, None, BTreeSet::new());
+    }
+
+    /// The text of a secret other than a master key. Its user chooses a name of the form `KIND` or `KIND/NAME`.
+    pub fn named(&self, name: &str) -> Option<&str> {
+        self.named.get(name).map(String::as_str)
+    }
+
+    /// The names that begin with `prefix`, without it, in order.
+    pub fn names_after(&self, prefix: &str) -> impl Iterator<Item = &str> {
+        self.named.keys().filter_map(move |name| name.strip_prefix(prefix))
+    }
+
+    /// `None` deletes the secret.
+    pub fn set_named(&mut self, name: &str, text: Option<String>) {
+        match text {
+            Some(text) => self.named.insert(name.to_owned(), text),
+            None => self.named.remove(name),
+        };
+    }
+}
+
+/// The prefix of the names of repositories' settings.
+pub const REPOSITORY: &str = "repository/";
+
+/// The name of the receivers of notifications that have a secret.
+pub const RECEIVERS: &str = "receivers";
+
+/// The table that has the named secrets in a keyring's text. Exporters of 0.5 outlive an upgrade, and read every table as a master key.
+/// They take this one for a retired key.
+const TABLE_OF_NAMED: &str = "0000000000000000";
+
+impl Keyring {
+    pub(crate) fn to_text(&self) -> String {
+        let mut tables = toml::Table::try_from(self).expect("plain values");
+        if !self.named.is_empty() {
+            let mut table = toml::toml! {
+                version = 0
+                standing = "retired"
+            };
+            table.insert("named".to_owned(), self.named.clone().into());
+            tables.insert(TABLE_OF_NAMED.to_owned(), table.into());
+        }
+        format!("# The master keys and other secrets of csnap.\n{tables}")
+    }
+
+    /// `None` if the text is damaged. The parser's message would quote the secrets.
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+        let mut tables: toml::Table = toml::from_slice(text).ok()?;
+        // When 0.5 writes the keyring, it keeps the table and drops the secrets.
+        let named = match tables.remove(TABLE_OF_NAMED).as_ref().and_then(|table| table.get("named")) {
+            Some(named) => named.clone().try_into().ok()?,
+            None => BTreeMap::new(),
+        };
+        Some(Self { named, ..tables.try_into().ok()? })
     }
 }
 
@@ -136,40 +180,33 @@ impl Keyring {
 mod tests {
     use super::*;
 
-    fn change(keyring: &mut Keyring) -> Secret {
-        let (abandoned, secret) = (keyring.draft(None), keyring.draft(None));
-        assert!(keyring.secret(abandoned.id()).is_err());
-        assert_eq!(keyring.draft(Some(secret.id())), secret);
-        keyring.make_current(secret.clone());
-        secret
-    }
-
     #[test]
     fn a_host_that_was_down_gets_the_new_key_and_does_not_bring_the_old_one_back() {
-        let mut first = Keyring::default();
-        let (old, mut returning) = (change(&mut first), first.clone());
-        let new = change(&mut first);
-        assert_eq!((first.draft(None), first.superseded()), (new.clone(), vec![old.id()]));
+        let (mut first, old) = (Keyring::default(), Secret::random());
+        first.add(old.clone(), BTreeSet::new());
+        let mut returning = first.clone();
+        let (abandoned, new) = (first.draft(None), first.draft(None));
+        assert!(first.secret(abandoned.id()).is_err());
+        assert_eq!(first.draft(Some(new.id())), new);
+        first.add_own(new.clone(), [old.id()].into());
         first.retire(old.id());
         first.merge(returning.clone());
-        returning.merge(toml::from_str(&toml::to_string(&first).unwrap()).unwrap());
+        returning.merge(Keyring::parse(first.to_text().as_bytes()).unwrap());
         assert_eq!(first, returning);
-        assert!(first.current() == Some(&new) && first.secret(old.id()).is_err());
-        first.add(old.clone());
-        returning.merge(first);
-        assert!(
-            returning.current() == Some(&new)
-                && returning.secret(old.id()).is_ok()
-                && returning.superseded().is_empty()
-        );
+        assert!(first.secret(new.id()).is_ok() && first.secret(old.id()).is_err());
     }
 
     #[test]
-    fn two_changes_at_once_keep_both_keys_and_agree_on_one() {
-        let (mut one, mut other) = (Keyring::default(), Keyring::default());
-        let (keys, before) = ([change(&mut one), change(&mut other)], one.clone());
-        one.merge(other.clone());
-        other.merge(before);
-        assert!(one.current() == other.current() && keys.iter().all(|key| one.secret(key.id()).is_ok()));
+    fn named_secrets_are_stored_but_do_not_travel_with_the_master_keys() {
+        let mut keyring = Keyring::default();
+        keyring.add(Secret::random(), BTreeSet::new());
+        keyring.set_named("repository/nas", Some("key = \"hunter2\"\n'''".to_owned()));
+        let text = keyring.to_text();
+        assert_eq!(Keyring::parse(text.as_bytes()), Some(keyring.clone()));
+        assert!(!format!("{keyring:?} {}", toml::to_string(&keyring).unwrap()).contains("hunter2"));
+        let as_read_by_an_exporter_of_0_5: BTreeMap<KeyId, Entry> = toml::from_str(&text).unwrap();
+        assert_eq!(as_read_by_an_exporter_of_0_5.values().filter(|it| it.secret.is_some()).count(), 1);
+        let as_written_by_0_5 = toml::to_string(&as_read_by_an_exporter_of_0_5).unwrap();
+        assert_eq!(Keyring::parse(as_written_by_0_5.as_bytes()).unwrap().summary(), keyring.summary());
     }
 }

@@ -1,4 +1,4 @@
-//! The cipher of encrypted volumes, and their keys.
+//! The cipher of encrypted volumes, their keys, and the keyring in which a host keeps all secrets of the cluster.
 //!
 //! ```text
 //! master key   in each host's Keyring, and in the operator's copy; never in a pool
@@ -21,8 +21,11 @@
 mod cipher;
 mod home;
 mod keyring;
+mod migrate;
 pub mod pool;
 mod root;
+mod seal;
+mod succession;
 
 use std::str::FromStr;
 
@@ -31,8 +34,10 @@ use serde::{Deserialize, Serialize};
 
 pub use self::cipher::{Cipher, DataKey, SECTOR_BYTES};
 pub use self::home::Home;
-pub use self::keyring::{Keyring, Standing, Summary};
+pub use self::keyring::{Keyring, RECEIVERS, REPOSITORY, Standing, Summary};
 pub use self::root::{KeyLabel, Root, VolumeKey};
+pub use self::seal::Seal;
+pub use self::succession::{PoolRoots, Succession};
 
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {

@@ -14,7 +14,7 @@ use csnap_pool::term::names::KEYS;
 use csnap_proto::PoolId;
 use csnap_storage::{Access, BLOCK_BYTES, Storage, StorageError};
 
-use crate::{DataKey, Home, KeyError, KeyId, KeyLabel, Keyring, Result, Root, Secret, VolumeKey};
+use crate::{DataKey, Home, KeyError, KeyId, KeyLabel, Keyring, Result, Root, Secret, Succession, VolumeKey};
 
 const BY_DEFAULT: &str = "keys/by-default";
 
@@ -69,9 +69,10 @@ pub async fn save<S: Storage>(storage: &S, root: &Root) -> Result<()> {
 
 /// Takes over the root of a volume from another pool.
 pub async fn adopt<S: Storage>(storage: &S, pool: PoolId, root: &Root, keyring: &Keyring) -> Result<()> {
-    let present = find(storage, root.id).await?;
-    save(storage, present.as_ref().filter(|present| !root.replaces(present, pool, keyring)).unwrap_or(root))
-        .await
+    let pools = [(pool, roots(storage).await?)];
+    let own = Succession::of(&pools, keyring);
+    let stays = |present: &&Root| present.id == root.id && !root.replaces(present, pool, keyring, &own);
+    save(storage, pools[0].1.iter().find(stays).unwrap_or(root)).await
 }
 
 /// The root for a pool's new volumes. With a master key that the pool has not had, it is a new one.

@@ -7,7 +7,7 @@ use csnap_proto::PoolId;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize};
 
-use crate::{DataKey, KeyError, KeyId, Keyring, Result, Secret, random};
+use crate::{DataKey, KeyError, KeyId, Keyring, Result, Secret, Succession, random};
 
 const PREFIX: &str = "csnaproot1.";
 const CHECKSUM_BYTES: usize = 8;
@@ -101,10 +101,10 @@ impl Root {
 
     /// Whether a root from another site takes the place of the one that `pool` has. Such a site must not be able to lock a pool out of
     /// what it can open, or has made itself. Nor may it make volumes that need only this cluster's key need its own.
-    pub fn replaces(&self, present: &Self, pool: PoolId, keyring: &Keyring) -> bool {
+    pub fn replaces(&self, present: &Self, pool: PoolId, keyring: &Keyring, own: &Succession) -> bool {
         let is_of_no_use = present.made_for.0 != pool && keyring.secret(present.master).is_err();
         self.revision > present.revision
-            && (keyring.is_own(self.master) || !keyring.is_own(present.master))
+            && (own.current == Some(self.master) || !own.has(present.master))
             && (self.open(keyring).is_ok() || is_of_no_use && self.made_for == present.made_for)
     }
 
@@ -180,7 +180,7 @@ mod tests {
 
     fn ring_of(masters: &[&Secret]) -> Keyring {
         let mut keyring = Keyring::default();
-        masters.iter().for_each(|master| keyring.add((*master).clone()));
+        masters.iter().for_each(|master| keyring.add((*master).clone(), [].into()));
         keyring
     }
 
@@ -206,22 +206,22 @@ mod tests {
         let present = Root::new(first, 0, &old);
         let newer = present.rewrapped(&ring_of(&[&old]), &new).unwrap();
         let forged = present.with(&Secret::random(), &old);
+        let replaces = |root: &Root, present: &Root, pool, held: &[&Secret]| {
+            root.replaces(present, pool, &ring_of(held), &Succession::default())
+        };
+        assert!(replaces(&newer, &present, second, &[]) && replaces(&newer, &present, first, &[&old, &new]));
+        assert!(!replaces(&newer, &present, second, &[&old]) && !replaces(&newer, &present, first, &[]));
         assert!(
-            newer.replaces(&present, second, &ring_of(&[]))
-                && newer.replaces(&present, first, &ring_of(&[&old, &new]))
+            !replaces(&forged, &present, second, &[&old]) && !replaces(&present, &newer, second, &[&old])
         );
-        assert!(
-            !newer.replaces(&present, second, &ring_of(&[&old]))
-                && !newer.replaces(&present, first, &ring_of(&[]))
-        );
-        let mut both = ring_of(&[&new]);
-        both.make_current(old.clone());
-        assert!(!newer.replaces(&present, first, &both));
-        both.make_current(new);
-        assert!(newer.replaces(&present, first, &both));
-        assert!(
-            !forged.replaces(&present, second, &ring_of(&[&old]))
-                && !present.replaces(&newer, second, &ring_of(&[&old]))
-        );
+        for (current, former, expected) in
+            [(&old, None, false), (&old, Some(&new), false), (&new, Some(&old), true)]
+        {
+            let own = Succession {
+                current: Some(current.id()),
+                former: former.map(Secret::id).into_iter().collect(),
+            };
+            assert_eq!(newer.replaces(&present, first, &ring_of(&[&old, &new]), &own), expected);
+        }
     }
 }

@@ -17,6 +17,7 @@
 //! - [`frame`]: header, checksum, incremental decoding;
 //! - [`message`]: what is said, family by family;
 //! - [`redo`]: what a dead process would still have said;
+//! - [`escalation`]: timeouts that grow while their remedy does not help;
 //! - [`requests`]: an export's counters and stalls;
 //! - [`sums`]: what nobody writes any more, and a medium may damage.
 //!
@@ -32,6 +33,7 @@ pub mod buffer;
 pub mod caller;
 pub mod canary;
 pub mod descriptors;
+pub mod escalation;
 pub mod features;
 pub mod frame;
 pub mod ids;
@@ -46,6 +48,7 @@ pub mod units;
 
 pub use caller::{Caller, Principal, PrincipalError, Role};
 pub use descriptors::Descriptors;
+pub use escalation::Escalation;
 pub use features::{Feature, Features};
 pub use frame::{Frame, FrameDecoder, FrameError};
 pub use ids::*;

@@ -1,6 +1,7 @@
 //! Data files of the POSIX driver: ranges that are not whole blocks, block devices, and writeback. Tests that need
 //! a loop device pass where nobody may have one.
 
+#![allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
 #![allow(missing_docs, reason = "test functions are named for what they show")]
 #![allow(clippy::unwrap_used, reason = "a test")]
 

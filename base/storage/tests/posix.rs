@@ -1,6 +1,7 @@
 //! What the POSIX storage promises beyond the trait: its futures may move between threads and be dropped, its queues
 //! are bounded, and it ends cleanly with its runtime.
 
+#![allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
 #![allow(missing_docs, reason = "test functions are named for what they show")]
 #![allow(clippy::unwrap_used, reason = "a test")]
 

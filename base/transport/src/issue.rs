@@ -17,6 +17,7 @@ use time::OffsetDateTime;
 
 use super::certificate::{Certificate, Roots};
 use super::pem;
+use crate::whole;
 
 /// Longest common name that other programs take, bytes (RFC 5280, ub-common-name).
 const COMMON_NAME_BYTES_MAX: usize = 64;
@@ -139,8 +140,7 @@ impl Authority {
             return self.sign(&principal, hosts, validity, &key_pair(key)?);
         }
         // A host that joined with a token has kept its key to itself.
-        let old =
-            Certificate::try_from(std::fs::read_to_string(cert).map_err(|error| wrong(&error.to_string()))?)?;
+        let old = Certificate::try_from(whole::text(cert).map_err(|error| wrong(&error.to_string()))?)?;
         self.certify(&principal, hosts, validity, &old.public_key).map(String::from)
     }
 

@@ -12,7 +12,7 @@
 //! - `handshake`: how a connection to a server is authenticated; `users`: who is at the other end of loopback TCP;
 //! - `listener`: a client's check of the user who listens on a loopback port;
 //! - `relay`: connections through a third host; `rendezvous`: a unix socket in place of TCP within a host;
-//! - `frames`: messages on a stream; `file`: replaces a daemon's small files;
+//! - `frames`: messages on a stream; `file`: replaces a daemon's small files; `whole`: reads with a limit;
 //! - `issue` (feature `issue`): makes certificates; `certificate`: reads them from text.
 //!
 //! *Architecture Invariant*: bytes leave the machine encrypted or not at all. Both ways onto a network, [`check_listen`]

@@ -145,7 +145,7 @@ pub(crate) enum Cluster {
     /// Take a host out of the cluster, and revoke its certificates.
     ///
     /// Refused while the host has guests or the authority, or if a quorum, the last copy or a master key depends on it. The host deletes its
-    /// master keys, and no other file.
+    /// keyring, and no other file.
     /// Its name and its address can be used again.
     Remove {
         /// The host's node name.

@@ -23,7 +23,7 @@ pub(crate) enum Key {
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
     },
-    /// List the master keys that this host has, or that volumes need.
+    /// List the master keys that this host has, or that volumes need, and how each host has sealed its keyring.
     #[command(visible_alias = "ls")]
     List,
     /// Remove a key that was added, and that no volume needs, from all hosts.
@@ -38,8 +38,10 @@ pub(crate) enum Key {
         #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
         setting: Option<bool>,
     },
-    /// Store this host's keys as a systemd credential, which its TPM guards.
-    Seal,
+    /// Store this host's keyring as a systemd credential, which its TPM guards.
+    ///
+    /// The keyring has the master keys, the keys of the repositories, and the addresses of webhooks. Sealing without a TPM needs --force.
+    Seal(super::consent::Consent),
     /// Write the data key of a volume to a file, for other programs such as cryptsetup.
     ///
     /// The file has 64 bytes for aes-xts-plain64. It opens the volume, its snapshots and its clones for good, whatever the master key is.

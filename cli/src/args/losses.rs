@@ -12,6 +12,7 @@ const WITH_LOSSES: &[(&str, &str, &[&str])] = &[
     ("cluster recover", "yes", &["host", "replica", "guests_of_pool", "locks"]),
     ("cluster replace", "force", &["space"]),
     ("cluster set-replicas", "force", &["space"]),
+    ("key seal", "force", &["tpm"]),
     ("mirror promote", "force", &["recent_writes", "sole_primary"]),
     ("pool remove", "force", &["pool"]),
     ("repo remove", "force", &["backups"]),
@@ -42,9 +43,9 @@ const DESTROY_WHAT_THEY_NAME: &str = "
 /// The commands that refuse to replace anything that exists, or that set it aside.
 const DESTROY_NOTHING: &str = "
     attach, cert ca, cert client, cert lockd, cert node, cert operator, check, clone, cluster add, cluster init, cluster install,
-    cluster join, cluster prepare-reboot, cluster set-address, cluster set-authority, cluster token, cluster upgrade, key add, key default, key export, key init, key seal, lock acquire,
+    cluster join, cluster prepare-reboot, cluster set-address, cluster set-authority, cluster token, cluster upgrade, key add, key default, key export, key init, lock acquire,
     lock convert, lock run, lockd add, lockd move, lockspace create, lockspace migrate, manpages, mirror add, mirror demote, mirror reverse, mirror token, node priority, node restart-exporter, notify add,
-    pool add, pool create, pool upgrade, repo add, repo init, restore, salvage, send, server move, snapshot hold, snapshot priority,
+    notify pause, notify resume, pool add, pool create, pool upgrade, repo add, repo init, restore, salvage, send, server move, snapshot hold, snapshot priority,
     snapshot rename, report, store add, store move, store scrub, trash keep, volume create, volume encrypt, volume flatten, volume hold, volume limit, volume move,
     volume readopt";
 

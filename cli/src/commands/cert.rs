@@ -56,6 +56,7 @@ fn show(ca: &Path, files: &Files, json: bool) -> anyhow::Result<()> {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
 mod tests {
     use crate::args::cert::Wanted;
     use std::os::unix::fs::PermissionsExt;

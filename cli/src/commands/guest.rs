@@ -13,6 +13,7 @@ use csnap_exporter::serial_number;
 use csnap_proto::limits::MULTI_BLOCK_BYTES;
 use csnap_proto::message::label::SECTOR_BYTES_DEFAULT;
 use csnap_proto::{Epoch, VolumeId};
+use csnap_transport::whole;
 use serde_json::{Value, json};
 
 use crate::args::guest::{DiskArgs, LibvirtDisk, QemuDisk, Version};
@@ -129,7 +130,7 @@ pub(crate) async fn libvirt(cluster: &Cluster, json: bool, wanted: &LibvirtDisk)
 
 fn installed_libvirt() -> Option<Version> {
     ["virsh", "libvirtd", "/usr/sbin/libvirtd", "/usr/sbin/virtqemud"].into_iter().find_map(|program| {
-        let output = std::process::Command::new(program).arg("--version").output().ok()?;
+        let output = whole::output_blocking(std::process::Command::new(program).arg("--version")).ok()?;
         String::from_utf8_lossy(&output.stdout).split_whitespace().last()?.parse().ok()
     })
 }

@@ -1,5 +1,7 @@
 //! `csnap key …`
 
+use std::collections::BTreeMap;
+
 use csnap::{Cluster, MasterKey};
 use csnap_host::commands::repositories::share;
 use serde_json::json;
@@ -11,7 +13,7 @@ use crate::output;
 pub(crate) async fn run(cluster: &Cluster, json: bool, command: Key) -> anyhow::Result<()> {
     csnap_keys::keep_out_of_core_dumps();
     let done = match command {
-        Key::List => return list(json, &cluster.master_keys().await?),
+        Key::List => return list(json, &cluster.master_keys().await?, &cluster.seals()),
         Key::Default { setting } => {
             let is_on = cluster.encrypt_by_default(setting).await?;
             return if json {
@@ -42,7 +44,9 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: Key) -> anyhow::
             json!({ "added": cluster.add_master_key(&file, &passphrase(passphrase_file.as_deref(), false)?)? })
         }
         Key::Remove { id } => cluster.remove_master_key(&id).await.map(|()| json!({ "removed": id }))?,
-        Key::Seal => cluster.seal_master_keys().map(|()| json!({ "sealed": true }))?,
+        Key::Seal(consent) => {
+            cluster.seal_master_keys_with(consent.into()).map(|()| json!({ "sealed": true }))?
+        }
         Key::Export { of, out } => {
             cluster.export_data_key(&of, &out).await.map(|()| json!({ "exported": of, "file": out }))?
         }
@@ -51,16 +55,21 @@ pub(crate) async fn run(cluster: &Cluster, json: bool, command: Key) -> anyhow::
     output::done(json, &done)
 }
 
-fn list(json: bool, keys: &[MasterKey]) -> anyhow::Result<()> {
+fn list(json: bool, keys: &[MasterKey], seals: &BTreeMap<String, String>) -> anyhow::Result<()> {
     if json {
         return output::json(
             &keys
                 .iter()
-                .map(|key| json!({ "id": key.id, "state": <&str>::from(key.state), "volumes": key.volumes }))
+                .map(|key| json!({ "id": key.id, "state": <&str>::from(key.state), "volumes": key.volumes, "seals": seals }))
                 .collect(),
         );
     }
     let row =
         |key: &MasterKey| vec![key.id.clone(), <&str>::from(key.state).to_owned(), key.volumes.to_string()];
-    output::print(&output::table(&["KEY", "STATE", "VOLUMES"], &Vec::from_iter(keys.iter().map(row))))
+    output::print(&output::table(&["KEY", "STATE", "VOLUMES"], &Vec::from_iter(keys.iter().map(row))))?;
+    if seals.is_empty() {
+        return Ok(());
+    }
+    let hosts = Vec::from_iter(seals.iter().map(|(host, seal)| vec![host.clone(), seal.clone()]));
+    output::print(&format!("\n{}", output::table(&["HOST", "SEAL"], &hosts)))
 }

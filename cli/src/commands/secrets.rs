@@ -45,6 +45,7 @@ pub(super) fn location(access: &Access) -> anyhow::Result<Location> {
 /// One that `is_new` is asked for twice.
 pub(super) fn passphrase(file: Option<&Path>, is_new: bool) -> anyhow::Result<String> {
     const INSTEAD: &str = "give --passphrase-file";
+    csnap_keys::keep_out_of_core_dumps();
     let Some(file) = file else {
         let typed = ask(if is_new { "New passphrase" } else { "Passphrase" }, INSTEAD)?;
         if is_new && ask("Repeat it", INSTEAD)? != typed {

@@ -13,6 +13,7 @@ use std::path::Path;
 use anyhow::{Context, anyhow};
 use csnap_lockd::client::Lockds;
 use csnap_proto::ClusterId;
+use csnap_transport::whole;
 use futures_util::future::join_all;
 use rustix::net::sockopt::socket_peercred;
 
@@ -44,7 +45,7 @@ impl Claim {
 
 /// The cluster id in a file, if there is one.
 pub(super) fn read_id(path: &Path) -> Option<ClusterId> {
-    std::fs::read_to_string(path).ok()?.trim().parse().ok()
+    whole::text(path).ok()?.trim().parse().ok()
 }
 
 /// Fails if a lockd of `cluster` answers on one of these ports. That finds daemons that were started without a claim.

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use csnap::Name;
+use csnap_transport::whole;
 
 pub(super) fn node_name(number: u32) -> Name {
     Name::new(format!("n{number}")).expect("a letter and a number are a name")
@@ -40,7 +41,7 @@ fn change_mode(path: &Path, change: impl FnOnce(u32) -> u32) -> anyhow::Result<(
 
 /// Replaces a file as a whole, unless it has this text already. Only its owner can read it afterwards.
 pub(super) fn write(path: &Path, text: &str) -> anyhow::Result<()> {
-    if std::fs::read_to_string(path).is_ok_and(|found| found == text) {
+    if whole::text(path).is_ok_and(|found| found == text) {
         return change_mode(path, |mode| mode & !0o077);
     }
     let written = match csnap_transport::file::replace(path, text) {

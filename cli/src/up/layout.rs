@@ -14,7 +14,7 @@
 //! Everything may be there already, whole or in part: from an earlier `up`, also one that was killed half-way.
 
 use std::fs::File;
-use std::io::{ErrorKind, Read, Write};
+use std::io::{ErrorKind, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -30,6 +30,7 @@ use csnap_lockd::client::Lockds;
 use csnap_lockd::shell::LockdConfig;
 use csnap_nbd::shell::listen::percent_encoded;
 use csnap_proto::{Name, Target};
+use csnap_transport::whole;
 use csnap_transport::{Address, SOCKET_PATH_BYTES_MAX, config_file, free_port};
 use futures_util::future::OptionFuture;
 use rustix::fs::{FlockOperation, flock};
@@ -175,7 +176,7 @@ impl Layout {
             self.claim = Claim::take(&self.dir, Some(cluster))?;
         }
         for saved in self.nodes.iter().map(|node| node.config.state.join("cluster")) {
-            if std::fs::read_to_string(&saved).is_ok_and(|id| id.trim() != cluster.to_string()) {
+            if whole::text(&saved).is_ok_and(|id| id.trim() != cluster.to_string()) {
                 tell_once(
                     "",
                     "lockd's data is gone, so it starts as a new cluster; volumes and snapshots are unaffected, but locks and keys are lost",
@@ -216,7 +217,7 @@ impl Layout {
         make_dir(&dir)?;
         let path = dir.join("agent.toml");
         let fresh = NodeConfig::new(node, self.pool.clone(), self.lockd_addresses(), &dir);
-        let config = match std::fs::read_to_string(&path) {
+        let config = match whole::text(&path) {
             Ok(text) => {
                 let found = NodeConfig::read(&Hosts::default().resolve_in(&text, &path)?, &path)?;
                 if found.etcd.is_some() {
@@ -316,8 +317,7 @@ fn take(dir: &Path) -> anyhow::Result<File> {
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
         Err(rustix::io::Errno::WOULDBLOCK) => {
-            let mut pid = String::new();
-            file.read_to_string(&mut pid).unwrap_or(0);
+            let pid = whole::text(&path).unwrap_or_default();
             bail!(
                 "{} is in use by another csnap up (process {}); stop it, or use another --dir",
                 dir.display(),
@@ -363,7 +363,7 @@ fn choose_pool(dir: &Path, up: &args::Up, remembered: &mut Remembered) -> anyhow
 }
 
 fn read_remembered(path: &Path) -> anyhow::Result<Remembered> {
-    match std::fs::read_to_string(path) {
+    match whole::text(path) {
         Ok(text) => config_file::parse(&text).map_err(|what| {
             anyhow::anyhow!("{}: {what}; delete the file to have it recreated", path.display())
         }),

@@ -34,6 +34,10 @@ async fn run_up(dir: &Path, up: args::Up) -> anyhow::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut layout = Layout::prepare(dir, &up).await?;
+    let keys = csnap_keys::Home::of(dir);
+    if keys.has_former_files() {
+        keys.finish_migration()?;
+    }
     let stores: Vec<_> = layout.stores.drain(..).map(Supervised::start).collect();
     let lockds: Vec<_> = layout.lockds.iter().map(|lockd| Supervised::start(lockd.program())).collect();
     layout.join_lockds().await?;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use csnap_storage::replicated::Address;
 use csnap_store::shell::StoreConfig;
+use csnap_transport::whole;
 
 use super::files::{make_dir, node_name, write};
 use csnap_host::machine::child::Program;
@@ -28,7 +29,7 @@ pub(super) fn prepare(dir: &Path, ports: &[u16]) -> anyhow::Result<(Vec<Program>
             journal_bytes: JOURNAL_BYTES,
             ..StoreConfig::new(node.clone(), home.join("data"), replicas.clone())
         };
-        if let Ok(text) = std::fs::read_to_string(&path) {
+        if let Ok(text) = whole::text(&path) {
             let found = StoreConfig::parse(&text, &path)?;
             (config.quorum, config.journal_bytes) = (found.quorum, found.journal_bytes);
         }

@@ -182,6 +182,7 @@ fn index(bit: u64) -> usize {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
 mod tests {
     use std::collections::BTreeSet;
 

@@ -1,6 +1,7 @@
 //! Data that guests no longer change: closed layers, and the arenas of the snapshot store. Every read is compared with its checksums.
 //!
-//! If a checksum is missing or corrupt, the block is returned unverified. A bad checksum file never fails a read.
+//! If a checksum is missing or corrupt, a guest gets the block unverified. A copy would give it a new checksum, and so hide any damage.
+//! So for a copy, a layer's corrupt checksums fail the read.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -45,6 +46,7 @@ pub(super) struct ClosedFiles<S: VolumeStorage> {
     open: Mutex<OpenFiles<Arc<ClosedFile<S>>>>,
     opening: Semaphore,
     pub(super) reader: OnceLock<Reader>,
+    pub(super) demands_checksums: bool,
 }
 
 /// The attachment that reads the files.
@@ -54,13 +56,21 @@ pub(super) struct Reader {
     pub(super) chunk_bytes: u64,
     /// One of several writers also reads the active layer this way, while the others change it.
     pub(super) are_layers_final: bool,
+    pub(super) demands_checksums: bool,
 }
 
 impl<S: VolumeStorage> ClosedFiles<S> {
     pub(super) fn new(storage: S, caches: Caches) -> Self {
         let open = Mutex::new(OpenFiles::new(caches.open_files));
         let opening = Semaphore::new(OPENS_MAX);
-        Self { storage, verified: caches.verified, open, opening, reader: OnceLock::new() }
+        Self {
+            storage,
+            verified: caches.verified,
+            open,
+            opening,
+            reader: OnceLock::new(),
+            demands_checksums: false,
+        }
     }
 
     pub(super) fn if_open(&self, id: FileId) -> Option<Arc<ClosedFile<S>>> {
@@ -200,17 +210,26 @@ impl<S: VolumeStorage> ClosedFile<S> {
             return Ok(());
         }
         let mut verdict = self.judge(file, *start, first, &sums).await;
-        if let (Verdict::Damaged(_) | Verdict::Unverified, FileId::Layer(layer)) = (verdict, self.id) {
+        if let FileId::Layer(layer) = self.id
+            && !matches!(verdict, Ok(Verdict::Sound))
+        {
             // This host's cache may hold the checksums from before a merge.
             let path = layer.sums_path();
             let uncached = self.uncached_sums.get_or_try_init(|| self.storage.open_data(&path, Access::Read));
             let Ok(uncached) = Box::pin(uncached).await else { return Ok(()) };
             verdict = Box::pin(self.judge(uncached, 0, first, &sums)).await;
-            if verdict == Verdict::Sound {
-                Box::pin(self.storage.forget_unwritten(file)).await;
+            match verdict {
+                Ok(Verdict::Sound) => Box::pin(self.storage.forget_unwritten(file)).await,
+                Ok(Verdict::Unverified) if self.reader.demands_checksums => {
+                    return Err(IoFailure::Media(format!(
+                        "the checksum file {path} is damaged, so the data at {offset} may be wrong; restore the file from a copy of the pool"
+                    )));
+                }
+                Err(error) if self.reader.demands_checksums => return Err(error.into()),
+                _ => {}
             }
         }
-        let Verdict::Damaged(block) = verdict else { return Ok(()) };
+        let Ok(Verdict::Damaged(block)) = verdict else { return Ok(()) };
         let (path, offset) = (self.data.path(), block * BLOCK);
         Err(IoFailure::Media(format!(
             "{path} is damaged: the {BLOCK} bytes at {offset} are not what was written there"
@@ -218,14 +237,20 @@ impl<S: VolumeStorage> ClosedFile<S> {
     }
 
     /// Compares `sums` of the blocks from `first` on with those that `file` has from byte `start` on.
-    async fn judge(&self, file: &S::File, start: u64, first: u64, sums: &[u32]) -> Verdict {
+    async fn judge(
+        &self,
+        file: &S::File,
+        start: u64,
+        first: u64,
+        sums: &[u32],
+    ) -> Result<Verdict, StorageError> {
         for _ in 0..PAGE_READS {
             match self.fetch_and_compare(file, start, first, sums).await {
                 Ok(Verdict::Unverified) => {}
-                verdict => return verdict.unwrap_or(Verdict::Unverified),
+                verdict => return verdict,
             }
         }
-        Verdict::Unverified
+        Ok(Verdict::Unverified)
     }
 
     /// Reads each page that the comparison asks for.
@@ -246,6 +271,12 @@ impl<S: VolumeStorage> ClosedFile<S> {
                 Ok(())
             };
             match self.compare(first, sums, read) {
+                // The server fills a page with ones if it could not read the blocks. Such a page is not damaged, and accuses nothing.
+                Ok(Verdict::Unverified)
+                    if pages.values().any(|page| page.iter().all(|byte| *byte == u8::MAX)) =>
+                {
+                    return Ok(Verdict::Sound);
+                }
                 Ok(verdict) => return Ok(verdict),
                 Err(number) => missing = number,
             }

@@ -106,6 +106,13 @@ impl<S: VolumeStorage> Files<S> {
         }
     }
 
+    /// With `true`, a read fails if the checksums of its layer are corrupt.
+    #[must_use]
+    pub fn demanding_checksums(mut self, demands: bool) -> Self {
+        self.closed.demands_checksums = demands;
+        self
+    }
+
     /// The same, with a safety rule broken.
     #[cfg(feature = "canary")]
     #[must_use]
@@ -153,6 +160,7 @@ impl<S: VolumeStorage> Files<S> {
             volume: Some(geometry.volume),
             chunk_bytes: geometry.chunk.bytes(),
             are_layers_final,
+            demands_checksums: self.closed.demands_checksums,
         });
         let opened = async {
             // The last writer may have been fenced, with writes on their way.

@@ -1,5 +1,6 @@
 //! The data path on the file system that holds temporary files. Crashes and torn writes are the simulation's part.
 
+#![allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::fs::File;

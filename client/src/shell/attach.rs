@@ -78,7 +78,7 @@ async fn attach_once(
     let pool = config.open_pool(reactor).await?;
     pool.register(config.instance.0).await.map_err(IoFailure::from)?;
     let keeps_notes = pool.capabilities().keeps_notes();
-    let files = Files::new(pool.clone(), CACHES.clone());
+    let files = Files::new(pool.clone(), CACHES.clone()).demanding_checksums(config.demands_checksums);
     let shared = Arc::new(Shared::new(
         ClientCore::new(core_config(&config, attach, keeps_notes)?),
         target,

@@ -49,6 +49,8 @@ pub struct ClientConfig {
     /// Snapshots are read with three messages instead of four: the server locks what is read where the volume's writer may want
     /// it next, who waits for a reader that does not go on.
     pub locks_reads: bool,
+    /// A read fails if the checksums of its layer are corrupt. Whatever makes a copy sets this.
+    pub demands_checksums: bool,
     /// Bound of what is kept of the chunks of one volume or snapshot, bytes.
     pub unique_cache_bytes: usize,
     /// Fewest written bytes after which writeback is started; 0 for never.
@@ -78,6 +80,7 @@ impl ClientConfig {
             instance,
             sharing: Sharing::Alone,
             locks_reads: false,
+            demands_checksums: false,
             unique_cache_bytes: UNIQUE_CACHE_BYTES,
             writeback_bytes: WRITEBACK_BYTES,
             cipher: None,

@@ -9,6 +9,7 @@ use csnap_proto::redo::{MARK_EXTENSION, lost_name, marked_time};
 use csnap_proto::{Time, VolumeId};
 use csnap_storage::posix::boot_id;
 use csnap_transport::os;
+use csnap_transport::whole;
 
 use super::ClientConfig;
 use super::redo::{create, remove_if_same};
@@ -27,7 +28,7 @@ pub(super) struct Mark {
 impl Mark {
     pub(super) fn create(redo: &Path) -> io::Result<Self> {
         let path = redo.with_extension(MARK_EXTENSION);
-        if let Some(Time(micros)) = std::fs::read(&path).ok().and_then(|mark| marked_time(&mark)) {
+        if let Some(Time(micros)) = whole::file(&path).ok().and_then(|mark| marked_time(&mark)) {
             // An earlier attachment of this process lost writes.
             let name = path.file_name().expect("it has an extension").display();
             std::fs::rename(&path, path.with_file_name(format!("{micros}-{name}")))?;
@@ -82,6 +83,6 @@ impl ClientConfig {
                 file.file_name().to_string_lossy().strip_suffix(&end).is_some_and(|writer| writer != ours)
             })
             .map(|file| file.path())
-            .find(|path| std::fs::read(path).is_ok_and(|mark| marked_time(&mark) >= Some(since)))
+            .find(|path| whole::file(path).is_ok_and(|mark| marked_time(&mark) >= Some(since)))
     }
 }

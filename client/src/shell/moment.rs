@@ -1,6 +1,7 @@
 //! Snapshots named by time: `VOL@-36h` and `VOL@2026-11-20T10:00Z` mean the newest snapshot taken by then. No snapshot can be called so.
 //!
-//! A time includes the whole of its last unit, so `10:00Z` means a snapshot that a schedule took a few milliseconds after the hour.
+//! A time includes its own second and no more. So `10:00Z` means a snapshot that a schedule took a few milliseconds after the hour, and none
+//! that was taken after a mistake at 10:00:30.
 
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -60,14 +61,9 @@ impl FromStr for Moment {
         }
         let moment = OffsetDateTime::parse(text, &Iso8601::DEFAULT).ok();
         let millis = moment.and_then(|at| u64::try_from(at.unix_timestamp_nanos() / 1_000_000).ok());
-        let clock = text.split(['T', 't']).nth(1).and_then(|rest| rest.split(['Z', 'z', '+', '-']).next());
-        let rest_of_unit_ms = match clock.unwrap_or_default() {
-            clock if clock.contains(['.', ',']) => 0,
-            clock if clock.matches(':').count() == 1 => 59_999,
-            _ => 999,
-        };
+        let rest_of_second_ms = if text.contains(['.', ',']) { 0 } else { 999 };
         millis
-            .map(|at| Self::At(WallMillis(at + rest_of_unit_ms)))
+            .map(|at| Self::At(WallMillis(at + rest_of_second_ms)))
             .ok_or("expected a time with a zone, such as 2026-11-20T10:00Z")
     }
 }

@@ -137,6 +137,7 @@ impl Notes {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
 mod tests {
     use csnap_proto::{Chunk, redo};
 

@@ -4,12 +4,14 @@
 //! term. So a lease may end late, by drift or by a pause of lockd, but must not end because lockd itself slept. One that
 //! ran out is looked at twice, [`RECHECK_MS`] apart, so that renewals that waited in sockets meanwhile are read first;
 //! and a lockd that overslept its own deadline by [`OVERSLEPT_MS`] begins every lease anew, as after a restart, and
-//! says so: where that goes on and on, nobody's lease ever ends.
+//! says so. It does that only a few times between two renewals, so that a dead holder's lease ends on an overloaded machine too.
+//!
+//! A holder that returns after its lease has ended was only slow. If that happens to one node again and again, its leases grow longer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use csnap_proto::Time;
+use csnap_proto::{Escalation, Name, Time};
 
 use super::connection::Attendee;
 
@@ -18,6 +20,15 @@ const RECHECK_MS: u64 = 30;
 
 /// So late, milliseconds, lockd was not merely busy: it was stopped, and its clients gave up their connections.
 const OVERSLEPT_MS: u64 = 200;
+
+/// A lease begins anew at most so often without a renewal. After that it only gets back the time that lockd has slept.
+const RESTARTS_MAX: u32 = 3;
+
+/// The leases of a slow node grow to at most this multiple.
+const FACTOR_MAX: u32 = 8;
+
+/// lockd remembers the nodes of so many expired sessions.
+const EXPIRED_MAX: usize = 64;
 
 /// A lease ends later by one part in this many: clocks of two machines may differ in speed by that.
 const DRIFT_PARTS: u64 = 50;
@@ -34,9 +45,13 @@ enum Stage {
     Ending,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Lease {
+    node: Name,
+    /// As the holder has asked for it.
+    asked: Duration,
     length: Duration,
+    restarts: u32,
     renewed_at: Time,
     stage: Stage,
 }
@@ -85,13 +100,30 @@ pub(super) enum Due {
 #[derive(Debug, Default)]
 pub(super) struct Leases {
     leases: BTreeMap<Attendee, Lease>,
+    /// The latest sessions whose leases have ended, with their nodes.
+    expired: VecDeque<(Attendee, Name)>,
+    /// A strike is a session that has returned too late.
+    slow_nodes: BTreeMap<Name, Escalation<1, FACTOR_MAX>>,
 }
 
 impl Leases {
     /// A full lease from now.
-    pub(super) fn start(&mut self, now: Time, session: Attendee, lease_ms: u64) {
-        let length = Duration::from_millis(lease_ms);
-        self.leases.insert(session, Lease { length, renewed_at: now, stage: Stage::Safe });
+    pub(super) fn start(&mut self, now: Time, session: Attendee, node: &Name, lease_ms: u64) {
+        let asked = Duration::from_millis(lease_ms);
+        let length = asked * self.slow_nodes.get(node).map_or(1, |slow| slow.factor(now));
+        let lease =
+            Lease { node: node.clone(), asked, length, restarts: 0, renewed_at: now, stage: Stage::Safe };
+        self.leases.insert(session, lease);
+    }
+
+    /// The holder of a session that lockd no longer knows has asked for it.
+    pub(super) fn on_returned(&mut self, now: Time, session: Attendee) {
+        self.slow_nodes.retain(|_, slow| slow.strikes(now) > 0);
+        if let Some((_, node)) =
+            self.expired.iter().position(|(id, _)| *id == session).and_then(|nth| self.expired.remove(nth))
+        {
+            self.slow_nodes.entry(node).or_default().strike(now);
+        }
     }
 
     /// False if it comes too late: the command that ends the session is on its way. That of a lockspace that stands still
@@ -100,6 +132,13 @@ impl Leases {
         let Some(lease) = self.leases.get_mut(&session) else { return true };
         let counts = lease.stage != Stage::Ending;
         if counts {
+            let factor = self.slow_nodes.get_mut(&lease.node).map_or(1, |slow| {
+                if now.since(lease.renewed_at) > lease.asked * 2 / 3 {
+                    slow.hold(now);
+                }
+                slow.factor(now)
+            });
+            (lease.length, lease.restarts) = (lease.asked * factor, 0);
             (lease.renewed_at, lease.stage) = (now, Stage::Safe);
         }
         counts
@@ -121,7 +160,7 @@ impl Leases {
         let mut due = Vec::new();
         let late = self.next_deadline().map(|at| now.since(at));
         if let Some(late) = late.filter(|late| *late >= Duration::from_millis(OVERSLEPT_MS)) {
-            let leases = self.begin_anew(now);
+            let leases = self.begin_anew(now, late);
             due.push(Due::Overslept(Overslept { late, leases }));
         }
         for (session, lease) in &mut self.leases {
@@ -136,6 +175,8 @@ impl Leases {
                 Stage::Recheck(at) if now >= at => {
                     lease.stage = Stage::Ending;
                     due.push(Due::Expired(*session));
+                    self.expired.push_front((*session, lease.node.clone()));
+                    self.expired.truncate(EXPIRED_MAX);
                 }
                 _ => {}
             }
@@ -144,9 +185,16 @@ impl Leases {
     }
 
     /// All that can still be renewed; how many.
-    fn begin_anew(&mut self, now: Time) -> usize {
-        let begun = self.leases.values_mut().filter(|lease| lease.stage != Stage::Ending);
-        begun.map(|lease| (lease.renewed_at, lease.stage) = (now, Stage::Safe)).count()
+    fn begin_anew(&mut self, now: Time, slept: Duration) -> usize {
+        let restart = |lease: &mut Lease| {
+            lease.restarts = lease.restarts.saturating_add(1);
+            if lease.restarts <= RESTARTS_MAX {
+                (lease.renewed_at, lease.stage) = (now, Stage::Safe);
+            } else {
+                lease.renewed_at = now.min(lease.renewed_at.after(slept));
+            }
+        };
+        self.leases.values_mut().filter(|lease| lease.stage != Stage::Ending).map(restart).count()
     }
 
     pub(super) fn next_deadline(&self) -> Option<Time> {
@@ -171,9 +219,13 @@ mod tests {
         Time(ms * 1000)
     }
 
+    fn node() -> Name {
+        "n1".parse().expect("a name")
+    }
+
     fn leases() -> Leases {
         let mut leases = Leases::default();
-        leases.start(ms(0), S, 1000);
+        leases.start(ms(0), S, &node(), 1000);
         leases
     }
 
@@ -203,12 +255,46 @@ mod tests {
     #[test]
     fn a_lockd_that_was_stopped_begins_every_lease_anew() {
         let mut leases = leases();
-        leases.start(ms(0), attendee(2), 60_000);
-        leases.start(ms(0), attendee(3), 60_000);
+        leases.start(ms(0), attendee(2), &node(), 60_000);
+        leases.start(ms(0), attendee(3), &node(), 60_000);
         leases.set_ending(attendee(3));
         let overslept = Overslept { late: Duration::from_micros(50_000_000 - 666_666), leases: 2 };
         assert_eq!(leases.due(ms(50_000)), [Due::Overslept(overslept)]);
         assert_eq!(leases.next_deadline(), Some(Time(50_666_666)));
+    }
+
+    /// The time at which the lease ends, if lockd is late for each deadline by `late_ms`.
+    fn end_of(leases: &mut Leases, late_ms: u64) -> Option<Time> {
+        (0..100).find_map(|_| {
+            let now = leases.next_deadline()?.after(Duration::from_millis(late_ms));
+            leases.due(now).contains(&Due::Expired(S)).then_some(now)
+        })
+    }
+
+    #[test]
+    fn a_dead_holders_lease_ends_although_lockd_is_always_late() {
+        assert!(end_of(&mut leases(), 250).is_some_and(|end| end < ms(8000)));
+    }
+
+    #[test]
+    fn the_leases_of_a_node_that_keeps_returning_too_late_grow_until_it_is_calm() {
+        let (mut leases, mut now) = (Leases::default(), ms(0));
+        let seconds = [true, true, true, true, false].map(|returns| {
+            leases.start(now, S, &node(), 1000);
+            let began = std::mem::replace(&mut now, end_of(&mut leases, 0).expect("it ends"));
+            leases.remove(S);
+            if returns {
+                leases.on_returned(now, S);
+            }
+            now.since(began).as_secs()
+        });
+        assert_eq!(seconds, [1, 1, 2, 4, 8]);
+        leases.start(now, S, &node(), 1000);
+        for _ in 0..100 {
+            now = now.after(Duration::from_millis(250));
+            leases.renew(now, S);
+        }
+        assert_eq!(end_of(&mut leases, 0).map(|end| end.since(now).as_secs()), Some(1));
     }
 
     #[test]

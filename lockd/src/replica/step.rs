@@ -8,11 +8,12 @@ mod time;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use csnap_proto::Time;
+use csnap_proto::{Escalation, Time};
 use raft::{Config, Progress, ProgressState, RawNode, StateRole};
 
 use self::confirm::Confirming;
 use self::lead::{Lead, WITNESS_PATIENCE};
+use self::time::ELECTION_FACTOR_MAX;
 use super::disk::Saved;
 use super::message::{Body, Content, Image, PeerMessage, conf_change};
 use super::mirror::Mirror;
@@ -160,6 +161,11 @@ pub struct Replica {
     started: bool,
     last_tick: Time,
     campaigns: u64,
+    /// Lengthens the election timeout. A strike is a new leader.
+    churn: Escalation<3, ELECTION_FACTOR_MAX>,
+    /// The last term whose leader was counted.
+    counted_term: u64,
+    leader_ticks: usize,
     outstanding: VecDeque<Outstanding>,
     /// Number of the library's last batch, written or not.
     last_batch: u64,
@@ -193,7 +199,10 @@ impl Replica {
             id: id.0,
             election_tick: config.timing.election_ticks_min,
             min_election_tick: config.timing.election_ticks_min,
-            max_election_tick: config.timing.election_ticks_max * WITNESS_PATIENCE + 1,
+            max_election_tick: config.timing.election_ticks_max
+                * WITNESS_PATIENCE
+                * ELECTION_FACTOR_MAX as usize
+                + 1,
             heartbeat_tick: config.timing.heartbeat_ticks,
             applied,
             max_size_per_msg: APPEND_BYTES_MAX,
@@ -221,6 +230,9 @@ impl Replica {
             started: false,
             last_tick: now,
             campaigns: 0,
+            churn: Escalation::default(),
+            counted_term: 0,
+            leader_ticks: 0,
             outstanding: VecDeque::new(),
             last_batch: 0,
             held: VecDeque::new(),

@@ -1,7 +1,6 @@
 //! That lockd came late to its leases and began all anew: said in the log, with how often, and not each time.
 //!
-//! On a machine that is overloaded for long this goes on and on, and nobody who died loses what he held; then this line is
-//! all that says why.
+//! On an overloaded machine, a dead client therefore keeps its locks for several leases. This line says why.
 
 use std::time::Duration;
 

@@ -14,6 +14,7 @@ use anyhow::Context;
 use csnap_proto::Descriptors;
 use csnap_storage::posix::{PosixOptions, PosixStorage};
 use csnap_transport::os::{draw, now};
+use csnap_transport::whole;
 use csnap_transport::{Stream, Tls, unix};
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpListener;
@@ -156,7 +157,7 @@ impl Daemon {
 
 /// Binds every address. Port 0 means a free one, and the same as the last time if it still is: agents know it.
 fn listen(config: &LockdConfig) -> anyhow::Result<Vec<TcpListener>> {
-    let last = fs::read_to_string(config.dir.join(ADDRESS_FILE)).unwrap_or_default();
+    let last = whole::text(config.dir.join(ADDRESS_FILE)).unwrap_or_default();
     let mut last: Vec<SocketAddr> = last.lines().filter_map(|line| line.parse().ok()).collect();
     let mut listeners = Vec::new();
     for address in &config.listen {
@@ -182,7 +183,7 @@ fn publish(dir: &Path, addresses: &str) -> anyhow::Result<()> {
     let path = dir.join(ADDRESS_FILE);
     let written = match csnap_transport::file::replace(&path, addresses) {
         Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-            if fs::read_to_string(&path).is_ok_and(|known| known == addresses) {
+            if whole::text(&path).is_ok_and(|known| known == addresses) {
                 touch(&path)
             } else {
                 warn!("cannot write {}, continuing without it: {error}", path.display());

@@ -1,5 +1,7 @@
 //! The daemon as it is, on a real directory and real sockets, against real clients and garbage.
 
+#![allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;

@@ -1,5 +1,6 @@
 //! A pool with a real server, and the least of an agent: it anoints whatever server comes, hands out connected sockets to
 //! it, and notes what exporters report.
+#![allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses its part")]
 
 use std::io::{Read, Write};

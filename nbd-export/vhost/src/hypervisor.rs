@@ -4,13 +4,14 @@
 //! map, and the guest hangs. Without them it sends the whole map at each start, but that map holds only 8 regions, and libblkio refuses
 //! the device. The protocol does not tell a hypervisor's version, so its command line decides.
 
+use csnap_transport::whole;
 use tokio::net::UnixStream;
 
 /// The first back end takes up to four regions, and each further one takes one.
 const MEMORY_BACKENDS_MAX: usize = 4;
 
 pub(crate) fn gets_memory_slots(socket: &UnixStream) -> bool {
-    let command = || std::fs::read(format!("/proc/{}/cmdline", socket.peer_cred().ok()?.pid()?)).ok();
+    let command = || whole::file(format!("/proc/{}/cmdline", socket.peer_cred().ok()?.pid()?)).ok();
     !command().is_some_and(|command| is_old_qemu_with_few_regions(&String::from_utf8_lossy(&command)))
 }
 

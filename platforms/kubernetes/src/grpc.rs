@@ -79,6 +79,7 @@ route!(Controller {
     delete_volume(DeleteVolumeRequest) -> Empty;
     controller_expand_volume(ControllerExpandVolumeRequest) -> ControllerExpandVolumeResponse;
     controller_get_volume(ControllerGetVolumeRequest) -> ControllerGetVolumeResponse;
+    controller_get_volume_health(ControllerGetVolumeRequest) -> VolumeHealthResponse;
     validate_volume_capabilities(ValidateVolumeCapabilitiesRequest) -> ValidateVolumeCapabilitiesResponse;
     list_volumes(ListVolumesRequest) -> ListVolumesResponse;
     get_capacity(GetCapacityRequest) -> GetCapacityResponse;
@@ -103,4 +104,5 @@ route!(Node {
     node_unpublish_volume(NodeUnpublishVolumeRequest) -> Empty;
     node_expand_volume(NodeExpandVolumeRequest) -> NodeExpandVolumeResponse;
     node_get_volume_stats(NodeGetVolumeStatsRequest) -> NodeGetVolumeStatsResponse;
+    node_get_volume_health(NodeGetVolumeHealthRequest) -> VolumeHealthResponse;
 });

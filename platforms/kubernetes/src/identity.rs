@@ -58,6 +58,7 @@ impl Driver {
             Can::GetVolume,
             Can::ListVolumes,
             Can::VolumeCondition,
+            Can::GetVolumeHealth,
             Can::GetCapacity,
             Can::CreateDeleteSnapshot,
             Can::ListSnapshots,
@@ -76,6 +77,7 @@ impl Driver {
             Can::ExpandVolume,
             Can::GetVolumeStats,
             Can::VolumeCondition,
+            Can::GetVolumeHealth,
             Can::SingleNodeMultiWriter,
         ]))
     }

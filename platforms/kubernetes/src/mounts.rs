@@ -1,9 +1,9 @@
 //! Reads and changes this node's mounts. Reading touches no mounted file system, which may be paused or shut down.
 
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
 use csnap_admin::mounts::{self, Entry};
+use csnap_transport::whole;
 use tokio::process::Command;
 
 use crate::error::{Result, fail, io};
@@ -71,7 +71,7 @@ pub(crate) async fn make_read_only(point: &Path) -> Result<()> {
 /// Makes a device refuse writes, which a read-only mount of its file does not, or undoes that. The flag outlives the device's volume.
 pub(crate) async fn protect(device: &Path, is_read_only: bool) -> Result<()> {
     let flag = Path::new("/sys/block").join(device.file_name().unwrap_or_default()).join("ro");
-    if std::fs::read_to_string(&flag).map_err(io("read", &flag))?.starts_with('1') == is_read_only {
+    if whole::text(&flag).map_err(io("read", &flag))?.starts_with('1') == is_read_only {
         return Ok(());
     }
     if let Some(other) = of(device)?.first() {
@@ -116,7 +116,7 @@ pub(crate) fn drop_copies(point: &Path) -> Result<()> {
 /// Returns the program's output if it exits with one of the `accepted` statuses.
 pub(crate) async fn run(command: &mut Command, accepted: &[i32]) -> Result<String> {
     let program = command.as_std().get_program().to_owned();
-    let output = command.stdin(Stdio::null()).output().await.map_err(io("run", &program))?;
+    let output = whole::output(command).await.map_err(io("run", &program))?;
     let [printed, complaints] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     if !output.status.code().is_some_and(|code| accepted.contains(&code)) {
         let words: Vec<_> =

@@ -13,7 +13,7 @@ use crate::csi::*;
 use crate::driver::{Driver, live};
 use crate::error::{Error, Result, fail, io};
 use crate::request::{self, Access, Sizes, required, signed};
-use crate::volumes::condition;
+use crate::volumes::{condition, health};
 use crate::{filesystem, mounts};
 
 /// The device service looks at a volume's size every 5 s.
@@ -213,6 +213,33 @@ impl Driver {
         };
         filesystem::grow(&device.path).await?;
         Ok(NodeExpandVolumeResponse { capacity_bytes: signed(device.size_bytes) })
+    }
+
+    /// The kubelet also asks about a volume that it has failed to stage or publish.
+    pub(crate) async fn node_get_volume_health(
+        &self,
+        request: NodeGetVolumeHealthRequest,
+    ) -> Result<VolumeHealthResponse> {
+        let NodeGetVolumeHealthRequest { volume_id, volume_publish_path, staging_target_path } = request;
+        let name = request::volume_id(&volume_id)?;
+        let Some(device) = self.device_of(&name).await? else {
+            return Ok(health(volume_id, "VolumeBlocked", self.cluster.volume(&name).await?.blocked));
+        };
+        for volume_path in
+            [volume_publish_path, staging_target_path].into_iter().filter(|_| device.trouble.is_none())
+        {
+            let stats = self
+                .node_get_volume_stats(NodeGetVolumeStatsRequest {
+                    volume_id: volume_id.clone(),
+                    volume_path,
+                })
+                .await;
+            if let Some(failed) = stats.ok().and_then(|stats| stats.volume_condition).filter(|it| it.abnormal)
+            {
+                return Ok(health(volume_id, "FileSystemFailed", Some(failed.message)));
+            }
+        }
+        Ok(health(volume_id, "DeviceDisconnected", device.trouble))
     }
 
     pub(crate) async fn node_get_volume_stats(

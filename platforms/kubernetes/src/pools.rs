@@ -152,4 +152,5 @@ ids! {
     NodePublishVolumeRequest { volume_id } NodeUnpublishVolumeRequest { volume_id }
     NodeExpandVolumeRequest { volume_id } NodeExpandVolumeResponse {}
     NodeGetVolumeStatsRequest { volume_id } NodeGetVolumeStatsResponse {}
+    NodeGetVolumeHealthRequest { volume_id } VolumeHealthResponse { volume_health } VolumeHealth { volume_id }
 }

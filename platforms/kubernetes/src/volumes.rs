@@ -121,6 +121,14 @@ impl Driver {
         Ok(ControllerGetVolumeResponse { volume: Some(describe(&volume)), status: Some(status) })
     }
 
+    pub(crate) async fn controller_get_volume_health(
+        &self,
+        request: ControllerGetVolumeRequest,
+    ) -> Result<VolumeHealthResponse> {
+        let volume = self.cluster.volume(&request::volume_id(&request.volume_id)?).await?;
+        Ok(health(request.volume_id, "VolumeBlocked", volume.blocked))
+    }
+
     pub(crate) async fn list_volumes(&self, request: ListVolumesRequest) -> Result<ListVolumesResponse> {
         use list_volumes_response::Entry;
         let mut all = Vec::new();
@@ -203,6 +211,13 @@ fn describe(volume: &csnap::Volume) -> Volume {
         content_source: source.map(|source| VolumeContentSource { r#type: Some(source) }),
         accessible_topology: vec![topology()],
     }
+}
+
+pub(crate) fn health(volume_id: String, reason: &str, trouble: Option<String>) -> VolumeHealthResponse {
+    let (status, reason) = (volume_health::Status::Inaccessible.into(), reason.to_owned());
+    let health_statuses =
+        Vec::from_iter(trouble.map(|message| volume_health::Entry { status, reason, message }));
+    VolumeHealthResponse { volume_health: Some(VolumeHealth { volume_id, health_statuses }) }
 }
 
 pub(crate) fn condition(trouble: Option<String>) -> VolumeCondition {

@@ -104,8 +104,6 @@ pub enum Canary {
     FenceForSchedule,
     /// A movable owner on another node begins to write, and the generation stays.
     KeepGenerationForCoOwner,
-    /// A movable owner stays although its node was silent when another node began to write.
-    MigrateFromSilentNode,
     /// A new movable guest joins one that has no connection.
     JoinAbsentGuest,
     /// A tool of a fenced exporter returns to a volume that has changed.
@@ -146,6 +144,8 @@ pub enum Canary {
     FollowOverWrites,
     /// A transfer continues in the data that another has left.
     StageOverLeftovers,
+    /// A new server trusts the figures of held space that it takes over.
+    SkipSweep,
 }
 
 /// The one rule that is broken: none, outside tests.

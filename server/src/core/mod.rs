@@ -33,10 +33,10 @@ mod turn;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal};
+use csnap_proto::message::operate::{OperatorReply, OperatorRequest, Refusal, RefusalKind};
 use csnap_proto::message::policy::{Actor, PolicyRequest};
 use csnap_proto::message::volume::{FromServer, Identify, ToServer};
-use csnap_proto::{Epoch, Frame, Layer, Name, RequestId, Term, Time, VolumeId, WallMillis};
+use csnap_proto::{Epoch, Frame, Layer, Name, RequestId, Target, Term, Time, VolumeId, WallMillis};
 use csnap_storage::Capabilities;
 
 use self::access::Access;
@@ -68,6 +68,8 @@ pub struct ServerCore {
     operations: Operations,
     policy: Policy,
     ticks: Ticks,
+    /// Deletes that wait for a measurement of the free space, because the trash of a low pool keeps nothing.
+    deletes: Vec<(RequestKey, PolicyRequest)>,
 }
 
 /// The parts below `operations` and `policy`, whose methods often need several of them.
@@ -89,8 +91,8 @@ impl ServerCore {
     pub fn new(term: Term, config: Config, state: State, now: Time, wall: WallMillis) -> Self {
         let turn = Turn::new(term, config, state, now, wall);
         let (access, data, policy) = (Access::new(&turn), Data::new(&turn), Policy::new(&turn));
-        let lower = Lower { turn, access, data, space: Space::default() };
-        Self { lower, operations: Operations::default(), policy, ticks: Ticks::new(now) }
+        let lower = Lower { space: Space::new(&turn), turn, access, data };
+        Self { lower, operations: Operations::default(), policy, ticks: Ticks::new(now), deletes: Vec::new() }
     }
 
     /// Tells the core what the pool's storage can do. Until then it assumes everything.
@@ -187,6 +189,17 @@ impl ServerCore {
     /// Lets the core merge layers. The caller must then call [`Self::take_merge`] after every turn.
     pub fn enable_merging(&mut self) {
         self.lower.space.enable_merging(&mut self.lower.turn, &self.lower.access);
+    }
+
+    /// Lets the core examine the versions that an earlier server may have left counted as data. Until then it does so only on request.
+    pub fn enable_sweeps(&mut self) {
+        self.lower.space.sweep_unasked();
+    }
+
+    /// Whether every version has been examined, so that the figures of held space are exact.
+    #[must_use]
+    pub fn is_all_examined(&self) -> bool {
+        self.lower.space.is_all_examined()
     }
 
     /// The copy to start now with [`Workbench::merge`](crate::work::Workbench::merge), if any.
@@ -308,6 +321,7 @@ impl ServerCore {
                     if space.on_space_seen(turn, access, &done) {
                         self.make_space(None);
                     }
+                    self.carry_out_deletes();
                 }
             },
             Input::Punched { extents } => space.on_punched(turn, data, extents),
@@ -454,6 +468,16 @@ impl ServerCore {
                 self.policy.on_await_freeze(&mut self.lower, key, held);
                 return self.advance_freezes();
             }
+            OperatorRequest::Policy(
+                request @ (PolicyRequest::Trash { bypass: false, .. } | PolicyRequest::TrashPreview { .. }),
+            ) => {
+                self.deletes.push((key, request));
+                return self.lower.space.measure_now(&mut self.lower.turn);
+            }
+            OperatorRequest::SnapshotsWeigh { targets } if self.hurry_sweeps(&targets) => Err(Refusal::new(
+                RefusalKind::Busy,
+                "the server is still measuring these snapshots; try again",
+            )),
             OperatorRequest::Policy(request) => {
                 self.policy.on_policy(&mut self.lower, &mut self.operations, key, request)
             }
@@ -471,6 +495,22 @@ impl ServerCore {
             }
         };
         self.lower.turn.answer(key, result);
+    }
+
+    fn carry_out_deletes(&mut self) {
+        for (key, request) in std::mem::take(&mut self.deletes) {
+            self.lower.turn.split_batch();
+            let result = self.policy.on_policy(&mut self.lower, &mut self.operations, key, request);
+            self.lower.turn.answer(key, result);
+            self.route();
+        }
+    }
+
+    /// Whether the figures of one of these snapshots may still count holes.
+    fn hurry_sweeps(&mut self, targets: &[Target]) -> bool {
+        let Lower { turn, space, .. } = &mut self.lower;
+        let volumes = targets.iter().filter_map(|target| turn.volume_id(&target.volume).ok());
+        volumes.filter(|volume| space.hurry_sweep(*volume)).count() > 0
     }
 
     fn on_closed(&mut self, conn: ConnId) {

@@ -16,7 +16,7 @@ use csnap_proto::limits::{FRAME_BYTES_MAX, REQUESTS_PER_CONNECTION_MAX};
 use csnap_proto::message::volume::{FromServer, ToServer};
 use csnap_transport::handshake::{self, Credentials};
 use csnap_transport::{ReadHalf, Unreached, WriteHalf, frames};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncWriteExt, Interest, Ready};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::task::{JoinHandle, spawn_local};
@@ -48,6 +48,9 @@ struct Outgoing {
     _open: Rc<()>,
     /// Requests that may still come before an answer goes out.
     permits: Semaphore,
+    /// The peer has closed the connection without releasing its session.
+    is_abandoned: Cell<bool>,
+    is_dropping: Cell<bool>,
 }
 
 impl Connection {
@@ -67,6 +70,8 @@ impl Connection {
             bytes: RefCell::default(),
             changed: Notify::new(),
             ending: Cell::new(false),
+            is_abandoned: Cell::new(false),
+            is_dropping: Cell::new(false),
             _open: open,
             permits: Semaphore::new(REQUESTS_PER_CONNECTION_MAX),
         });
@@ -74,6 +79,10 @@ impl Connection {
         let writer = spawn_local(send_all(write, outgoing.clone()));
         let (queue, inputs) = (outgoing.clone(), events.clone());
         let receive = async move {
+            // A slow server finds connections in its backlog whose clients have given up. A handshake would only slow it further.
+            if stream.ready(Interest::READABLE).await.is_ok_and(Ready::is_read_closed) {
+                return Ok(());
+            }
             let stream = match handshake::admit(stream, &credentials).await {
                 Ok(stream) => stream,
                 Err(Unreached::Refused(why)) => return Err(CloseReason::Unauthenticated(why)),
@@ -95,6 +104,14 @@ impl Connection {
     /// Who is at the other end.
     pub(super) fn peer(&self) -> SocketAddr {
         self.peer
+    }
+
+    /// Whether a message that has waited for the server is no longer worth its work, because the client has gone. All later messages are
+    /// dropped too, so the core sees what it would have seen if the connection had broken earlier.
+    pub(super) fn drops(&self, message: &ToServer) -> bool {
+        let Outgoing { is_abandoned, is_dropping, .. } = &*self.outgoing;
+        is_dropping.set(is_dropping.get() || is_abandoned.get() && message.is_answered());
+        is_dropping.get()
     }
 
     /// Queues a frame; false when the peer leaves too much unread.
@@ -151,13 +168,18 @@ async fn receive(
     conn: ConnId,
     events: mpsc::Sender<Input>,
 ) -> Result<(), CloseReason> {
+    let mut has_released = false;
     loop {
-        let frame: Frame<ToServer> = match frames::expect(&mut socket, &mut decoder).await {
-            Ok(frame) => frame,
-            Err(error) => {
-                return error.downcast().map_or(Ok(()), |garbled| Err(CloseReason::Garbled(garbled)));
-            }
-        };
+        let frame: Frame<ToServer> =
+            match frames::expect(&mut socket, &mut decoder).await.map_err(std::io::Error::downcast) {
+                Ok(frame) => frame,
+                Err(Ok(garbled)) => return Err(CloseReason::Garbled(garbled)),
+                Err(Err(_)) => {
+                    outgoing.is_abandoned.set(!has_released);
+                    return Ok(());
+                }
+            };
+        has_released |= matches!(frame.message, ToServer::Release);
         if frame.message.is_answered() {
             let Ok(permit) = outgoing.permits.acquire().await else { return Ok(()) };
             permit.forget();

@@ -14,6 +14,7 @@ use csnap_proto::frame::FrameDecoder;
 use csnap_proto::message::local::{FromAgent, ToAgent};
 use csnap_proto::{Frame, RequestId, Term};
 use csnap_transport::frames;
+use csnap_transport::whole;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::process::Command;
@@ -123,7 +124,7 @@ impl FenceAgent {
                 .expect("it is piped")
                 .write_all(format!("{lines}action={action}\n").as_bytes())
                 .await;
-            child.wait_with_output().await
+            whole::wait(child, whole::LIMITS).await
         };
         let (name, limit) = (self.program.display(), self.time_limit());
         let ran = timeout(limit, ran)

@@ -70,6 +70,7 @@ pub(super) async fn serve<S: Storage>(
     journal.look_for_pile().await?;
     let mut core = ServerCore::new(term, config, state, now(), wall());
     core.enable_merging();
+    core.enable_sweeps();
     core.set_fence_agents(site.node.fence.keys().cloned().collect());
     let descriptors = Descriptors::new(getrlimit(Resource::Nofile).current);
     let kept_open = descriptors.kept_open(FILES_KEPT_OPEN_MAX);
@@ -274,8 +275,14 @@ impl<S: Storage> Server<S> {
     }
 
     fn take_in(&mut self, input: Input, out: &mut Vec<Output>) {
-        if let Input::Closed { conn } = input {
-            self.connections.remove(&conn);
+        match &input {
+            Input::Closed { conn } => drop(self.connections.remove(conn)),
+            Input::Frame { conn, frame }
+                if self.connections.get(conn).is_some_and(|it| it.drops(&frame.message)) =>
+            {
+                return;
+            }
+            _ => {}
         }
         self.core.borrow_mut().step(now(), wall(), input, out);
     }

@@ -1,6 +1,6 @@
 //! Gives a device a background process of its own, where there is no device service.
 
-use std::io::{Read, Write};
+use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, bail};
 use csnap_admin::fail;
 use csnap_transport::listener;
+use csnap_transport::whole;
 
 use super::connected;
 use super::keeper::{self, Keeper, Owner};
@@ -63,14 +64,13 @@ pub(crate) fn attach(remote: &Remote, wanted: Option<Device>, shape: DeviceShape
     keeper.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     // Ctrl-C must not reach it.
     let mut keeper = keeper.process_group(0).spawn()?;
-    let mut told = String::new();
-    keeper.stdout.take().context("it is piped")?.read_to_string(&mut told)?;
+    let told = whole::stream(keeper.stdout.take().context("it is piped")?, whole::LINE_BYTES_MAX)?;
     if !told.is_empty() {
-        return Ok(told.into());
+        return Ok(String::from_utf8(told)?.into());
     }
-    keeper.stderr.take().context("it is piped")?.read_to_string(&mut told)?;
+    let told = whole::stream(keeper.stderr.take().context("it is piped")?, whole::COMPLAINT_BYTES_MAX)?;
     keeper.wait()?;
-    bail!("{}", told.trim().trim_start_matches("csnap: "))
+    bail!("{}", String::from_utf8_lossy(&told).trim().trim_start_matches("csnap: "))
 }
 
 struct Background;

@@ -7,6 +7,7 @@ use anyhow::{Context, bail, ensure};
 use csnap_admin::fail;
 use csnap_proto::Time;
 use csnap_transport::os;
+use csnap_transport::whole;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{Shutdown, shutdown};
@@ -160,7 +161,9 @@ impl Keeper {
         }
         // The flag of an earlier volume's read-only pod. A read-only export has another, which this does not clear.
         if device.attribute("ro").as_deref() == Some("1") {
-            let _ = std::process::Command::new("blockdev").arg("--setrw").arg(device.path()).output();
+            let _ = whole::output_blocking(
+                std::process::Command::new("blockdev").arg("--setrw").arg(device.path()),
+            );
         }
         keeper.settle();
         Ok(keeper)

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use csnap::Target;
 use csnap_admin::mounts::{self, Entry};
+use csnap_transport::whole;
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 
@@ -42,7 +43,7 @@ impl Device {
     }
 
     pub(crate) fn attribute(self, name: &str) -> Option<String> {
-        let text = std::fs::read_to_string(format!("/sys/block/nbd{}/{name}", self.0)).ok()?;
+        let text = whole::text(format!("/sys/block/nbd{}/{name}", self.0)).ok()?;
         Some(text.trim_end().to_owned())
     }
 
@@ -68,7 +69,7 @@ impl Device {
     /// A loop device on top of this one, or a place where its file is mounted.
     pub(crate) fn alias(self) -> Option<String> {
         let is_on_top = |other: &std::fs::DirEntry| {
-            let file = std::fs::read_to_string(other.path().join("loop/backing_file"));
+            let file = whole::text(other.path().join("loop/backing_file"));
             file.is_ok_and(|file| self.path() == Path::new(file.trim_end()))
         };
         let on_top = std::fs::read_dir("/sys/block").ok()?.flatten().find(is_on_top);
@@ -177,7 +178,7 @@ impl Kept {
     /// The device's own background process, unless it has exited. Another process may have its number by now.
     pub(crate) fn process(&self) -> Option<rustix::process::Pid> {
         let Self::ByProcess(ProcessRecord { pid, .. }) = self else { return None };
-        let words = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
+        let words = whole::text(format!("/proc/{pid}/cmdline")).ok()?;
         words.split('\0').find(|word| *word == "--keep")?;
         rustix::process::Pid::from_raw(i32::try_from(*pid).ok()?)
     }

@@ -16,6 +16,7 @@ use csnap::{Cluster, Name, Sharing, Target};
 use csnap_admin::devices::{self, NEEDS_ROOT, Reply, Request};
 use csnap_admin::{binary, code_of, fail, one_line, process};
 use csnap_proto::VolumeId;
+use csnap_transport::whole;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use tokio::net::{UnixListener, UnixStream};
@@ -162,7 +163,7 @@ impl Service {
         if points.is_empty() {
             return Ok(false);
         }
-        let synced = Command::new("sync").args(["--file-system", "--"]).args(points).output().await?;
+        let synced = whole::output(Command::new("sync").args(["--file-system", "--"]).args(points)).await?;
         ensure!(synced.status.success(), "{}", String::from_utf8_lossy(&synced.stderr).trim());
         Ok(true)
     }
@@ -191,6 +192,9 @@ impl Service {
         let volume = target.snapshot.is_none().then_some(id);
         for (device, record) in self.devices()? {
             if record.target == target || volume.is_some() && record.export.volume() == volume {
+                if sharing == Sharing::Movable && self.remove_if_left_behind(device, &record, &uri).await? {
+                    continue;
+                }
                 self.check_serves(device, &record, &remote)?;
                 if wanted.is_none_or(|wanted| wanted == device) {
                     let has = record.export.clone();
@@ -225,6 +229,23 @@ impl Service {
         self.keep(keeper, &record);
         info!("attached {} as {}", record.target, device.path().display());
         Ok((device, record))
+    }
+
+    /// Disconnects a movable device whose guest has migrated away, unless a process has it open. Such a device only fails.
+    async fn remove_if_left_behind(
+        &self,
+        device: Device,
+        record: &Record,
+        uri: &str,
+    ) -> anyhow::Result<bool> {
+        let owners = self.cluster().volume(&record.target.volume).await.map(|volume| volume.owners);
+        let is_left = record.uri == uri
+            && owners.is_ok_and(|all| !all.iter().any(|it| it.is_device_with(record.nonce)));
+        let is_removed = is_left && spawn_blocking(move || connected::disconnect(device)).await?.is_ok();
+        if is_removed {
+            locked(&self.troubles).remove(&record.nonce);
+        }
+        Ok(is_removed)
     }
 
     /// Refuses unless an existing device is connected under the same name, and has not lost its volume.

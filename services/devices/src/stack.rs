@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use csnap_admin::mounts::{self, Entry, unescape};
+use csnap_transport::whole;
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 use rustix::process::Pid;
 
@@ -122,5 +123,5 @@ fn entries(dir: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
 }
 
 fn line_of(file: impl AsRef<Path>) -> Option<String> {
-    Some(std::fs::read_to_string(file).ok()?.trim_end().to_owned())
+    Some(whole::text(file).ok()?.trim_end().to_owned())
 }

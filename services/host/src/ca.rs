@@ -18,6 +18,7 @@ use csnap_admin::fail;
 use csnap_proto::{Caller, Name, Principal, Role};
 use csnap_transport::certificate::{Certificate, Roots};
 use csnap_transport::issue::{Authority, Issued, Validity, make_authority};
+use csnap_transport::whole;
 
 use crate::machine::config;
 
@@ -36,8 +37,7 @@ pub fn renew(dir: &Path, role: Role, name: &Name, hosts: &[String], days: u32) -
     let renewed =
         authority.renew(&files.cert, &files.key, hosts, validity(days)).map_err(anyhow::Error::msg)?;
     // The old certificate stays valid and has the same key, so a revocation must name it too.
-    let replaced = std::fs::read_to_string(files.replaced()).unwrap_or_default()
-        + &std::fs::read_to_string(&files.cert)?;
+    let replaced = whole::text(files.replaced()).unwrap_or_default() + &whole::text(&files.cert)?;
     replace(&files.replaced(), &replaced)?;
     replace(&files.cert, &renewed)
 }
@@ -85,7 +85,7 @@ pub fn revoke(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
         "{} is damaged",
         files.cert.display()
     );
-    let text = std::fs::read_to_string(&ca.cert)?;
+    let text = whole::text(&ca.cert)?;
     let text =
         Roots::parse(&text).and_then(|roots| authority.with_revoked(&text, &roots, &certificates, now()));
     replace(&ca.cert, &text.map_err(anyhow::Error::msg)?)?;

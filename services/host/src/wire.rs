@@ -151,6 +151,7 @@ pub(crate) struct Report {
     pub(crate) repositories: Option<BTreeMap<Name, RepositorySummary>>,
     /// `None` for a witness.
     pub(crate) keys: Option<csnap_keys::Summary>,
+    pub(crate) seal: Option<csnap_keys::Seal>,
     /// The hash of its receivers and incidents.
     pub(crate) notifications: Option<String>,
     /// Its last check of the health. It checks only while there are receivers.

@@ -14,6 +14,7 @@ use csnap_pool::term::open_pool;
 use csnap_proto::VolumeId;
 use csnap_storage::pool::{PoolStorage, is_directory};
 use csnap_storage::posix::PosixOptions;
+use csnap_transport::whole;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::{error, info};
@@ -63,7 +64,7 @@ pub async fn run(agent: &Path, path: &Path, state: &Path) -> anyhow::Result<()> 
     if !is_directory(path) {
         return Ok(());
     }
-    let stored = std::fs::read_to_string(state.join(FILE)).ok().and_then(|text| toml::from_str(&text).ok());
+    let stored = whole::text(state.join(FILE)).ok().and_then(|text| toml::from_str(&text).ok());
     let mut progress = Progress::at(stored, SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
     loop {
         progress.save(state).with_context(|| format!("cannot write {}", state.join(FILE).display()))?;

@@ -1,11 +1,12 @@
 //! What volumes and snapshots hold, put together from the medium by a server's state alone.
 
 use csnap_proto::message::volume::{Extent, Place};
-use csnap_proto::{Epoch, VolumeId};
+use csnap_proto::{ChunkRange, Epoch, VolumeId};
 use csnap_server::arena::arena_path;
 use csnap_server::copy::head_path;
-use csnap_server::state::{State, Volume};
-use csnap_storage::sim::SimDisk;
+use csnap_server::state::{RaisedRun, State, Volume};
+use csnap_storage::sim::{SimDisk, SimStorage, executor};
+use csnap_storage::{Access, Storage};
 
 /// Of a volume as it is.
 pub(super) fn current_content(disk: &SimDisk, state: &State, volume: &Volume) -> Result<Vec<u8>, String> {
@@ -28,6 +29,30 @@ pub(super) fn snapshot_content(
     let (of, snapshot) = found.ok_or_else(|| format!("{volume}@{epoch} is gone"))?;
     let extents = state.locate(volume, epoch, of.chunk.covering(0, snapshot.size_bytes));
     content_of(disk, state, of, &extents, snapshot.size_bytes)
+}
+
+/// Every version in a head that counts as held space, has data on the medium.
+pub(super) fn check_held_space(storage: &SimStorage, state: &State) -> Result<(), String> {
+    for volume in state.volumes().filter(|volume| volume.is_layered() && storage.capabilities().holes) {
+        let chunks = volume.chunk.covering(0, volume.size_bytes).chunks();
+        let runs = chunks.map(|first| RaisedRun {
+            volume: volume.id,
+            epoch: Epoch::FIRST,
+            range: ChunkRange { first, count: 1 },
+        });
+        for versions in runs.flat_map(|run| state.superseded_by([run].into_iter()).0) {
+            let (path, chunk) = (versions.layer.path(), versions.chunks[0]);
+            let next_data = async {
+                let file = storage.open(&path, Access::Read).await?;
+                storage.next_data(&file, volume.chunk.offset_of(chunk)).await
+            };
+            let is_hole = |data: Option<u64>| data.is_none_or(|data| volume.chunk.chunk_at(data) > chunk);
+            if executor::run(next_data).is_ok_and(is_hole) {
+                return Err(format!("{chunk:?} of {path} counts as held by a snapshot, but is a hole"));
+            }
+        }
+    }
+    Ok(())
 }
 
 fn file(disk: &SimDisk, path: &str) -> Result<Vec<u8>, String> {

@@ -13,7 +13,7 @@ use csnap_server::term::{Follower, open_pool, take_over};
 use csnap_storage::sim::{SimDisk, SimNode, SimStorage, executor};
 
 use super::World;
-use super::content::{current_content, snapshot_content};
+use super::content::{check_held_space, current_content, snapshot_content};
 use crate::model::Life;
 use crate::process::Process;
 use crate::sim::{POOL, ProcId};
@@ -46,6 +46,9 @@ impl World {
         }
         self.check_history();
         self.check_medium();
+        if self.sim.violation.is_none() {
+            self.check_figures();
+        }
         if self.sim.violation.is_none() {
             self.delete_all();
         }
@@ -149,6 +152,20 @@ impl World {
         self.sim.model.check_together(&there)
     }
 
+    /// The space that snapshots are said to hold is space that they take, whatever the servers before this one left unexamined.
+    fn check_figures(&mut self) {
+        let slot = self.serving().and_then(|id| self.procs.get_mut(&id));
+        if let Some(Process::Server(server)) = slot.and_then(|slot| slot.process.as_mut()) {
+            server.enable_sweeps();
+        }
+        let is_examined = |world: &Self| matches!(world.serving().and_then(|id| world.process(id)), Some(Process::Server(server)) if server.is_all_examined());
+        if self.expect("every version is examined", is_examined) && self.come_to_rest() {
+            let storage = self.sim.disks[POOL].fork().storage(SimNode(1));
+            let verdict = read_pool(&storage).and_then(|state| check_held_space(&storage, &state));
+            self.sim.judge(verdict);
+        }
+    }
+
     /// Everything is deleted: nothing stays behind in the store, and the live state is what its journal says.
     fn delete_all(&mut self) {
         for volume in 0..self.sim.model.volumes.len() {
@@ -165,6 +182,14 @@ impl World {
         if !self.expect("layers are merged", is_merged) {
             return;
         }
+        if self.come_to_rest() {
+            let until = self.sim.now() + 100_000;
+            self.run_until(until, |_| false);
+        }
+    }
+
+    /// Waits until the live state is what its journal says.
+    fn come_to_rest(&mut self) -> bool {
         // Replaying the journal after every event would take a fifth of a world's time.
         let next_look = Cell::new(0);
         let is_at_rest = |world: &Self| {
@@ -174,11 +199,7 @@ impl World {
             }
             is_due && world.live_digest() == world.durable_digest()
         };
-        if !self.expect("the server comes to rest", is_at_rest) {
-            return;
-        }
-        let until = self.sim.now() + 100_000;
-        self.run_until(until, |_| false);
+        self.expect("the server comes to rest", is_at_rest)
     }
 
     fn store_is_empty(&self) -> bool {

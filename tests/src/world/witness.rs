@@ -63,7 +63,11 @@ impl World {
             return;
         }
         // The lockds may still be replacing a disk, and the leader may not have seen a change of the key.
-        self.run_until(self.sim.now() + 5_000_000, |_| false);
+        // Timeouts that the storm has lengthened return only after a calm.
+        self.run_until(
+            csnap_proto::Time(self.sim.now() + 5_000_000).after(csnap_proto::escalation::CALM_AFTER).0,
+            |_| false,
+        );
         if !self.is_member(0)
             || !self.is_member(1)
             || self.store_seats().any(|seat| seat > 1 && self.is_member(seat))

@@ -158,6 +158,17 @@ fn canary_end_a_session_without_adopting_its_notes() {
     is_caught(1, "ignore notes", &core(CoreCanary::IgnoreNotes), noting);
 }
 
+#[test]
+fn canary_trust_the_held_space_of_an_earlier_server() {
+    is_caught(7, "skip sweep", &core(CoreCanary::SkipSweep), |plan| {
+        let mut plan = thin(busy(plan, &[Fault::KillServer], 400_000));
+        // Most writes are the first to their chunks.
+        plan.work.volumes.iter_mut().for_each(|(_, blocks)| *blocks = 1024);
+        (plan.work.hot_blocks, plan.storm) = (1024, 5_000_000);
+        plan
+    });
+}
+
 /// A pool on which `csnap pool upgrade` has not run, with servers of 0.5, which ignore the notes in such a pool.
 fn awaiting_upgrade(plan: Plan) -> Plan {
     let mut plan = noting(plan);

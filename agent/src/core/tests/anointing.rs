@@ -135,6 +135,22 @@ fn a_frozen_server_is_replaced_after_the_ping_timeout() {
 }
 
 #[test]
+fn the_ping_timeout_grows_while_replacing_does_not_help_and_returns_when_all_is_calm() {
+    let mut world = World::new(&[100], Failback::Auto);
+    let freeze = |world: &mut World| {
+        world.run_until(Duration::from_secs(20), "a server", |world| world.serving() == [0]);
+        let child = world.nodes[0].child.as_mut().expect("it serves");
+        child.frozen = true;
+        let process = child.process;
+        let is_gone = |world: &World| world.nodes[0].child.as_ref().is_none_or(|it| it.process != process);
+        world.run_until(PING_TIMEOUT * 10, "a kill", is_gone).div_duration_f64(PING_TIMEOUT).round()
+    };
+    assert_eq!([(); 4].map(|()| freeze(&mut world)), [1.0, 1.0, 2.0, 4.0]);
+    world.run(Duration::from_secs(31));
+    assert_eq!(freeze(&mut world), 1.0);
+}
+
+#[test]
 fn a_server_that_loads_for_long_is_not_ended() {
     let mut world = world();
     world.kill_server(1);

@@ -49,11 +49,13 @@ impl Stretching {
     }
 }
 
-/// With composed accents, as a new key uses it. Older releases took the text as it came, so the other forms follow.
+/// With composed accents, as a new key uses it. Older releases took the text as it came, so the other forms follow. The last
+/// is without the spaces that a paste adds.
 fn forms_of(passphrase: &str) -> Vec<String> {
     let composed = ComposingNormalizerBorrowed::new_nfc().normalize(passphrase);
     let decomposed = DecomposingNormalizerBorrowed::new_nfd().normalize(passphrase);
     let mut forms = vec![composed.into(), passphrase.to_owned(), decomposed.into()];
+    forms.extend(forms.clone().iter().filter(|form| form.trim() != *form).map(|form| form.trim().to_owned()));
     forms.dedup();
     forms
 }
@@ -144,6 +146,7 @@ mod tests {
             stretching.key_of(stored).expect("valid").of_object("key").append(&mut key, [0; 12], &[7; 32]);
             let config = Config { format: FORMAT, id: String::new(), argon2id: Some(stretching), key };
             assert!(forms.iter().all(|typed| config.unlock(Some(typed)).is_ok()));
+            assert!(config.unlock(Some("caf\u{e9} ")).is_ok());
             assert!(config.unlock(Some("cafe")).is_err());
         }
     }

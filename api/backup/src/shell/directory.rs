@@ -73,6 +73,12 @@ fn get(root: &Path, name: &str, range: Range<u64>) -> io::Result<Option<Bytes>> 
         return check_present(root, name).map(|()| None);
     };
     let length = file.metadata()?.len().min(range.end).saturating_sub(range.start);
+    if length > OBJECT_BYTES_MAX.into() {
+        return Err(io::Error::new(
+            Io::FileTooLarge,
+            format!("it is longer than the limit of {OBJECT_BYTES_MAX} bytes"),
+        ));
+    }
     let mut content = Vec::with_capacity(narrow(length));
     file.seek(SeekFrom::Start(range.start))?;
     file.take(length).read_to_end(&mut content)?;

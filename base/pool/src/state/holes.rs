@@ -7,17 +7,21 @@ use std::collections::{BTreeMap, VecDeque};
 
 use csnap_proto::ids::{Epoch, VolumeId};
 use csnap_proto::limits::RANGES_PER_MESSAGE_MAX;
+use csnap_proto::message::operate::BirthCursor;
 use csnap_proto::units::{Chunk, ChunkRange, ChunkSize, Layer};
 
 use super::reap::READS_PER_SLICE_MAX;
 use super::record::Kept;
-use super::{Corrupt, State};
+use super::{Corrupt, State, Volume, runs_of};
 
 /// Chunks of one slice: a record takes them though no two are neighbours.
 const CHUNKS_PER_SLICE: usize = RANGES_PER_MESSAGE_MAX;
 
 /// Layers of one slice, each of which is opened.
 const LAYERS_PER_SLICE: usize = 64;
+
+/// Map pages that a sweep lists at once.
+const PAGES_PER_SLICE: usize = 16;
 
 /// Chunks that a writer raised, so that what they were may be versions now.
 #[derive(Clone, Copy, Debug)]
@@ -52,7 +56,31 @@ pub struct LayerVersions {
     pub chunks: Vec<Chunk>,
 }
 
+impl Volume {
+    /// The newest snapshot that was taken before this epoch began.
+    #[must_use]
+    pub fn snapshot_before(&self, epoch: Epoch) -> Option<Epoch> {
+        self.snapshots.youngest_before(epoch)
+    }
+}
+
 impl State {
+    /// Some of the chunks that were ever copied up in a volume, and where to go on. Every version lies below one of them.
+    pub fn raised_from(
+        &self,
+        volume: VolumeId,
+        from: BirthCursor,
+    ) -> (VecDeque<RaisedRun>, Option<BirthCursor>) {
+        let Some(of) = self.volume(volume).filter(|of| of.map.stored() > 0) else {
+            return (VecDeque::new(), None);
+        };
+        let mut pages = of.map.births().pages(from, of.epoch);
+        let runs = pages.by_ref().take(PAGES_PER_SLICE).flat_map(|(BirthCursor { epoch, .. }, chunks)| {
+            runs_of(chunks).map(move |range| RaisedRun { volume, epoch, range })
+        });
+        (runs.collect(), pages.next().map(|(next, _)| next))
+    }
+
     /// Looks at a slice from the front of `raised`. Returns the versions that it left behind and that count as taking space, and the
     /// number of chunks in the slice.
     pub fn superseded_by(&self, raised: impl Iterator<Item = RaisedRun>) -> (Vec<LayerVersions>, u64) {

@@ -296,7 +296,7 @@ pub struct OwnedDisk {
     pub disk: ObjectId,
     /// Its generation and owners.
     pub ownership: Ownership,
-    /// Its movable owners do not behave like the two ends of a migration.
+    /// Always `false`. Clients of 0.5 expect the field.
     pub is_contested: bool,
 }
 

@@ -3,6 +3,7 @@
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
+use csnap_transport::whole;
 use rustix::fs::{FileType, fstat, major, minor};
 use rustix::io::Errno;
 
@@ -35,7 +36,7 @@ fn device_name(sysfs: &Path) -> Option<String> {
 }
 
 fn read(path: PathBuf) -> Option<String> {
-    let text = std::fs::read_to_string(path).ok()?;
+    let text = whole::text(path).ok()?;
     Some(text.trim()).filter(|text| !text.is_empty()).map(str::to_owned)
 }
 

@@ -5,6 +5,7 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use csnap_transport::whole;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 
 /// A block device on a file, for as long as this lives.
@@ -15,11 +16,10 @@ impl LoopDevice {
     /// Panics where there are no loop devices, because a test without its device would prove nothing.
     pub fn on(image: &Path, block_bytes: u64) -> Self {
         let block = block_bytes.to_string();
-        let output = Command::new("losetup")
-            .args(["--find", "--show", "--sector-size", &block])
-            .arg(image)
-            .output()
-            .expect("losetup starts");
+        let output = whole::output_blocking(
+            Command::new("losetup").args(["--find", "--show", "--sector-size", &block]).arg(image),
+        )
+        .expect("losetup starts");
         assert!(
             output.status.success(),
             "this test needs root and loop devices: {}",

@@ -13,6 +13,8 @@
 //!
 //! The futures of this driver are `Send`.
 
+use csnap_transport::whole;
+
 mod data;
 pub mod directory;
 mod engine;
@@ -71,7 +73,7 @@ pub struct PosixOptions {
 /// # Errors
 /// Where the kernel does not tell.
 pub fn boot_id() -> std::io::Result<String> {
-    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|id| id.trim_end().to_owned())
+    whole::text("/proc/sys/kernel/random/boot_id").map(|id| id.trim_end().to_owned())
 }
 
 /// Threads that one storage uses at once: enough for a journal append, a copy-out's read and its write, and a directory operation at

@@ -5,6 +5,8 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use csnap_transport::whole;
+
 /// One line of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
@@ -23,7 +25,7 @@ pub struct Entry {
 
 /// The mounts of the process with this directory in `/proc`, oldest first.
 pub fn of(process: impl AsRef<Path>) -> io::Result<Vec<Entry>> {
-    std::fs::read(process.as_ref().join("mountinfo")).map(|table| parse(&table))
+    whole::file(process.as_ref().join("mountinfo")).map(|table| parse(&table))
 }
 
 /// Leaves out a line that is malformed.

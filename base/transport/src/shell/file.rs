@@ -48,6 +48,7 @@ pub fn remove_drafts(dir: &Path) -> io::Result<()> {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
 mod tests {
     use std::os::unix::fs::MetadataExt;
 

@@ -27,6 +27,7 @@ pub(crate) mod tls;
 pub(crate) mod trust;
 pub mod unix;
 pub mod users;
+pub mod whole;
 
 pub use complaints::Complaints;
 pub use explain::explain;

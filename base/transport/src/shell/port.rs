@@ -6,6 +6,8 @@ use std::net::{IpAddr, TcpListener};
 
 use parking_lot::Mutex;
 
+use crate::whole;
+
 /// Ports below are other programs' by custom.
 const LEAST: u16 = 10_000;
 
@@ -23,7 +25,7 @@ static DRAWN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 /// # Errors
 /// No port is free, or `ip` is not this machine's.
 pub fn free_port(ip: IpAddr) -> io::Result<TcpListener> {
-    let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
+    let range = whole::text("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
     let first_given = range.split_whitespace().next().and_then(|port| port.parse::<u16>().ok());
     let below = first_given.unwrap_or(0).saturating_sub(LEAST);
     for _ in 0..ATTEMPTS {

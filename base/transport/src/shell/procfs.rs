@@ -4,6 +4,8 @@ use std::io;
 
 use rustix::io::Errno;
 
+use crate::whole;
+
 /// The fields of `proc_pid_stat(5)` that csnap uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stat {
@@ -23,7 +25,7 @@ impl Stat {
     /// # Errors
     /// The file cannot be read for another reason.
     pub fn of(pid: u32) -> io::Result<Option<Self>> {
-        match std::fs::read(format!("/proc/{pid}/stat")) {
+        match whole::file(format!("/proc/{pid}/stat")) {
             Ok(stat) => Ok(Self::parse(&String::from_utf8_lossy(&stat))),
             Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::NOENT | Errno::SRCH)) => {
                 Ok(None)
@@ -50,7 +52,7 @@ impl Stat {
 /// A bit mask of this process from `proc_pid_status(5)`, such as `CapEff` or `SigIgn`.
 #[must_use]
 pub fn own_mask(name: &str) -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let status = whole::text("/proc/self/status").ok()?;
     status
         .lines()
         .find_map(|line| u64::from_str_radix(line.strip_prefix(name)?.strip_prefix(':')?.trim(), 16).ok())

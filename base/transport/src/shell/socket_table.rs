@@ -10,6 +10,7 @@ use rustix::net::AddressFamily;
 use rustix::net::netlink::SOCK_DIAG;
 
 use crate::netlink;
+use crate::whole;
 
 /// Constants of `linux/sock_diag.h`, `linux/unix_diag.h` and `linux/inet_diag.h`.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -93,7 +94,7 @@ impl Ends {
     /// Reads the list of all sockets. Like the kernel, it prefers IPv4 to IPv6, and a specific address to a wildcard.
     pub(crate) fn search_proc(self) -> Option<Socket> {
         let search = |table: &str, form: fn(IpAddr) -> IpAddr, any: IpAddr| {
-            let table = std::fs::read_to_string(table).ok()?;
+            let table = whole::text(table).ok()?;
             let source = proc_address(form(self.source.ip()), self.source.port());
             if self.is_listener() {
                 let (wildcard, nobody) = (proc_address(any, self.source.port()), proc_address(any, 0));

@@ -107,6 +107,7 @@ fn admit(stream: &UnixStream) -> Result<String, String> {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
 mod tests {
     use super::*;
 

@@ -2,6 +2,7 @@
 
 use anyhow::Context;
 use csnap::Cluster;
+use csnap_transport::whole;
 use serde_json::json;
 
 use super::{GuestDisk, escaped};
@@ -56,7 +57,7 @@ pub(super) fn libvirt(json: bool, socket: &str) -> anyhow::Result<()> {
 fn installed_qemu() -> Option<Version> {
     [&format!("qemu-system-{}", std::env::consts::ARCH), "/usr/libexec/qemu-kvm"].into_iter().find_map(
         |program| {
-            let output = std::process::Command::new(program).arg("--version").output().ok()?;
+            let output = whole::output_blocking(std::process::Command::new(program).arg("--version")).ok()?;
             String::from_utf8_lossy(&output.stdout).split_once("version ")?.1.parse().ok()
         },
     )

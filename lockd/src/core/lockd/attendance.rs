@@ -63,7 +63,7 @@ impl Lockd {
         if !self.attendance.contains_key(&session) {
             let table = self.spaces.table(session.space).expect("opened in it just now");
             let lease_ms = table.lease_ms(session.session).expect("opened just now");
-            self.leases.start(now, session, lease_ms);
+            self.leases.start(now, session, table.node(session.session).expect("opened just now"), lease_ms);
             self.attendance.insert(session, Attendance::new(Sequence(0), EventNumber(0)));
         }
         let waits = |origin: &Origin| self.connections.role(origin.connection) == Some(Role::Opening);

@@ -22,7 +22,7 @@ impl Lockd {
         for (session, lease_ms) in table.leases() {
             let attendee = Attendee { space, session };
             if active {
-                self.leases.start(now, attendee, lease_ms);
+                self.leases.start(now, attendee, table.node(session).expect("listed just now"), lease_ms);
             }
             let taken = table.last_sequence(session).expect("listed just now");
             let forgetting = table.forgotten(session).expect("listed just now");
@@ -141,7 +141,12 @@ impl Lockd {
     fn shorten_leases(&mut self, now: Time, space: SpaceId) {
         let Some(table) = self.spaces.table(space) else { return };
         for (session, lease_ms) in table.leases() {
-            self.leases.start(now, Attendee { space, session }, lease_ms / 8);
+            self.leases.start(
+                now,
+                Attendee { space, session },
+                table.node(session).expect("listed just now"),
+                lease_ms / 8,
+            );
         }
     }
 

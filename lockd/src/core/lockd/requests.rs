@@ -63,6 +63,7 @@ impl Lockd {
                 self.propose(spaces::Command::In(space, command), Some(origin), out);
             }
             (Some(Role::Stranger { space, .. }), ToLockd::Resume { session, secret, last_event }) => {
+                self.leases.on_returned(now, Attendee { space, session });
                 self.on_resume(origin, Attendee { space, session }, secret, last_event, out);
             }
             // Also while the lockspace is frozen: then nobody's lease runs.

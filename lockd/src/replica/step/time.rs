@@ -8,6 +8,9 @@ use raft::{INVALID_ID, SnapshotStatus};
 use super::Replica;
 use super::lead::WITNESS_PATIENCE;
 
+/// While one leader follows another, the election timeout grows to at most this multiple.
+pub(super) const ELECTION_FACTOR_MAX: u32 = 8;
+
 impl Replica {
     /// When to step again at the latest, if nothing else happens.
     #[must_use]
@@ -44,6 +47,7 @@ impl Replica {
             u64::try_from(now.since(self.last_tick).as_nanos() % tick.as_nanos()).expect("less than a tick"),
         );
         self.last_tick = Time(now.0 - u64::try_from(rest.as_micros()).expect("less than a tick"));
+        self.watch_churn(now);
         if self.is_leader() {
             self.pass_as_leader(ticks);
             self.look_after_lead(now);
@@ -53,11 +57,30 @@ impl Replica {
         self.draw_wait();
     }
 
+    /// A silence that only the longer timeout has tolerated shows that the group is still slow.
+    fn watch_churn(&mut self, now: Time) {
+        let raft = &self.raw.raft;
+        if raft.leader_id != INVALID_ID && std::mem::replace(&mut self.counted_term, raft.term) < raft.term {
+            self.churn.strike(now);
+        } else if !self.is_leader() && raft.election_elapsed >= self.config.timing.election_ticks_min {
+            self.churn.hold(now);
+        }
+    }
+
+    fn election_factor(&self) -> usize {
+        self.churn.factor(self.last_tick) as usize
+    }
+
     fn pass_as_leader(&mut self, ticks: usize) {
         let raft = &self.raw.raft;
         let to_check = raft.election_timeout().saturating_sub(raft.election_elapsed).max(1);
         let counted = ticks.min(to_check);
         for _ in 0..counted {
+            // The library's check for a majority has a fixed timeout, so it is made to miss ticks.
+            self.leader_ticks += 1;
+            if !self.leader_ticks.is_multiple_of(self.election_factor()) {
+                self.raw.raft.election_elapsed = self.raw.raft.election_elapsed.saturating_sub(1);
+            }
             self.raw.tick();
         }
         self.give_up_states(ticks as u64);
@@ -98,7 +121,7 @@ impl Replica {
     /// The library draws waits from the thread's random numbers; ours come from the seed, whenever it drew.
     pub(super) fn draw_wait(&mut self) {
         let (seed, id, term) = (self.config.seed, self.id, self.raw.raft.term);
-        let wait = self.config.timing.election_ticks(seed, id, term, self.campaigns);
+        let wait = self.config.timing.election_ticks(seed, id, term, self.campaigns) * self.election_factor();
         self.raw.raft.set_randomized_election_timeout(if self.lead.is_witness {
             wait * WITNESS_PATIENCE
         } else {

@@ -14,6 +14,7 @@ use csnap_proto::binding::Parting;
 use csnap_proto::message::owner::Consumer;
 use csnap_transport::procfs::Stat;
 use csnap_transport::socket_table::unix_peer_inode;
+use csnap_transport::whole;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
@@ -187,7 +188,7 @@ pub fn is_running(consumer: &Consumer) -> Option<bool> {
 /// The kernel stores csnap's record of each device, which includes its number.
 fn is_connected(number: u64) -> io::Result<bool> {
     for device in std::fs::read_dir("/sys/block")? {
-        match std::fs::read(device?.path().join("backend")) {
+        match whole::file(device?.path().join("backend")) {
             Ok(record) if String::from_utf8_lossy(&record).contains(&number.to_string()) => return Ok(true),
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}

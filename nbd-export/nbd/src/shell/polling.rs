@@ -9,6 +9,8 @@
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use csnap_transport::whole;
+
 /// A window lasts so many times what was overslept: so the client loses one part in as many at most.
 const TIMES_OVERSLEPT: u32 = 32;
 
@@ -55,7 +57,7 @@ impl PollingWindow {
 pub(super) fn processors_suffice() -> bool {
     static PROCESSORS: LazyLock<usize> =
         LazyLock::new(|| std::thread::available_parallelism().map_or(0, usize::from));
-    let loadavg = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    let loadavg = whole::text("/proc/loadavg").unwrap_or_default();
     runnable(&loadavg).is_some_and(|threads| (1..=*PROCESSORS).contains(&threads))
 }
 

@@ -1,5 +1,6 @@
 //! What the tests of the server share: an export in memory that can be made slow, failing or held, a server around it on
 //! a unix socket, and a raw client that sends whatever it is told.
+#![allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses its part")]
 
 pub mod client;

@@ -9,6 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use csnap_storage::posix::boot_id;
+use csnap_transport::whole;
 use serde::Serialize;
 
 use crate::guests::{Key, Record, is_durable};
@@ -35,7 +36,7 @@ impl Files {
     pub(super) fn load(&self) -> Vec<Record> {
         let files = [&self.run, &self.state].into_iter().flat_map(fs::read_dir).flatten().flatten();
         let load = |path: PathBuf| {
-            let (boot, mut record) = decode(&fs::read_to_string(&path).ok()?)?;
+            let (boot, mut record) = decode(&whole::text(&path).ok()?)?;
             // It is of an earlier boot, or its writer died before the rename.
             if path != self.path(&record.key()) {
                 let _ = fs::remove_file(path);

@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use csnap_proto::Name;
 use csnap_transport::SOCKET_PATH_BYTES_MAX;
+use csnap_transport::whole;
 use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 use tracing::warn;
@@ -67,9 +68,7 @@ impl DeviceSockets {
     pub(in crate::exporter) fn accept(&mut self) {
         let files = self.records.iter().flat_map(fs::read_dir).flatten().flatten();
         let mut names: Vec<String> = files
-            .filter_map(|file| {
-                fs::read_to_string(file.path()).ok().filter(|name| file.file_name() == *digest(name))
-            })
+            .filter_map(|file| whole::text(file.path()).ok().filter(|name| file.file_name() == *digest(name)))
             .collect();
         names.extend(self.listeners.keys().cloned());
         for name in names {

@@ -1,5 +1,7 @@
 //! A real cluster and a real driver, and short forms of the requests.
 
+#![allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
+
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 

@@ -33,6 +33,9 @@ async fn a_volume_is_created_once_as_its_class_says_and_never_shrinks() {
         Some((Some(500), Some(10 << 20)))
     );
     assert!(volume.layout == csnap::Layout::Thin && volume.labels["kubernetes/pvc"] == "data");
+    let asked = ControllerGetVolumeRequest { volume_id: "v".into() };
+    let health = answer(lab.controller().controller_get_volume_health(asked).await).unwrap().volume_health;
+    assert_eq!(health, Some(VolumeHealth { volume_id: "v".into(), health_statuses: Vec::new() }));
     for other in [
         blank("v", 2 * MIB),
         clone("v", MIB, "demo"),

@@ -15,7 +15,7 @@ use csnap_storage::{Fate, Run};
 
 use super::Access;
 use super::expulsion::Step;
-use super::notes::{adoptable, layers_noted_by, records_of};
+use super::notes::{Adoption, layers_noted_by};
 use crate::core::turn::{Purpose, RequestKey, Turn};
 use crate::core::{Canary, Outcome, Task, TaskDone, TaskId};
 use crate::state::{Attached, Session, Volume};
@@ -37,11 +37,20 @@ pub(crate) struct Fence {
     layers: Vec<Layer>,
     /// The layers whose notes it has read.
     noted: Vec<Layer>,
+    pub(super) adoption: Adoption,
 }
 
 impl Fence {
     fn new(processes: BTreeSet<InstanceId>, terms: Vec<Term>, fate: Fate, cause: Cause) -> Self {
-        Self { processes, terms, fate, causes: vec![cause], layers: Vec::new(), noted: Vec::new() }
+        Self {
+            processes,
+            terms,
+            fate,
+            causes: vec![cause],
+            layers: Vec::new(),
+            noted: Vec::new(),
+            adoption: Adoption::default(),
+        }
     }
 
     pub(super) fn processes(&self) -> &BTreeSet<InstanceId> {
@@ -349,20 +358,11 @@ impl Access {
     }
 
     pub(crate) fn on_fenced(&mut self, turn: &mut Turn, task: TaskId, done: TaskDone) {
-        let fence = self.fences.remove(&task).expect("only a fence that was started can end");
-        let notes = if let TaskDone::Fenced(found) = &done {
-            adoptable(turn, &fence.processes, found)
-        } else {
-            Vec::new()
-        };
-        if notes.is_empty() {
+        let mut fence = self.fences.remove(&task).expect("only a fence that was started can end");
+        let Some(drops) = fence.adoption.record_slice(turn, &fence.processes, &done) else {
             return self.conclude_fence(turn, fence, done);
-        }
-        for record in records_of(turn, &notes) {
-            turn.split_batch();
-            turn.record(record);
-        }
-        let task = turn.start_task_after_commit(Purpose::Fence, Task::DropNotes(notes));
+        };
+        let task = turn.start_task_after_commit(Purpose::Fence, Task::DropNotes(drops));
         self.fences.insert(task, fence);
     }
 

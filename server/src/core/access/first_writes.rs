@@ -81,15 +81,6 @@ impl Access {
             Some(AccessMode::Movable)
                 if last.as_ref() != Some(node) || !self.has_owner_on(turn, disk, node) =>
             {
-                // A silent node cannot be the source of a migration. An idle destination is in nobody's way.
-                match last {
-                    _ if turn.breaks(Canary::MigrateFromSilentNode) => {}
-                    Some(source) if self.leases.is_node_silent(&source, turn.now()) => {
-                        self.evict_owners(turn, disk, &source)
-                    }
-                    Some(_) => {}
-                    None => self.evict_silent_owners(turn, volume),
-                }
                 Canary::KeepGenerationForCoOwner
             }
             // Other guests raised the generation when they took the volume.

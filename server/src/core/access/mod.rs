@@ -10,7 +10,6 @@
 
 mod connections;
 mod consent;
-mod contests;
 mod ended;
 mod expulsion;
 mod fencing;
@@ -34,7 +33,6 @@ use csnap_proto::{SessionId, Time};
 use self::connections::Connections;
 pub(crate) use self::connections::Peer;
 pub(crate) use self::consent::is_snapshot;
-use self::contests::Contests;
 use self::ended::Ended;
 use self::expulsion::Step;
 pub(crate) use self::fencing::Fence;
@@ -57,7 +55,6 @@ pub(super) struct Access {
     suspensions: Suspensions,
     /// When each receiver was asked to park its stream: first, and last.
     asked_to_park: ByVolume<(Time, Time)>,
-    contests: Contests,
     leases: Leases,
     lost_nodes: LostNodes,
     /// The fences that the storage or a fence agent has not confirmed yet.
@@ -74,7 +71,6 @@ impl Access {
             handovers: Handovers::default(),
             suspensions: Suspensions::default(),
             asked_to_park: ByVolume::new(),
-            contests: Contests::default(),
             leases: Leases::new(turn.config().client_lease, turn.now()),
             lost_nodes: LostNodes::default(),
             fences: BTreeMap::new(),

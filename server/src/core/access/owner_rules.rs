@@ -1,6 +1,6 @@
 //! Decides what a disk's owners allow. A pure function of the owner record.
 
-use csnap_proto::message::owner::{Access as AccessMode, Consumer, Owner, Ownership};
+use csnap_proto::message::owner::{Access as AccessMode, Owner, Ownership};
 use csnap_proto::{Generation, Name};
 
 /// What somebody wants to do with a disk.
@@ -58,10 +58,9 @@ pub(super) fn admit<'a>(record: &'a Ownership, act: Act, is_served: bool) -> Res
     }
 }
 
-/// Whether the first write of a later guest ends this ownership. A kernel device stays, because it outlives its guests, and the same
-/// device may be the destination of the next migration.
+/// Whether the first write of a later guest ends this ownership.
 pub(super) fn migrates(owner: &Owner) -> bool {
-    owner.access == AccessMode::Movable && !matches!(owner.consumer, Consumer::Device(_))
+    owner.access == AccessMode::Movable
 }
 
 pub(super) fn spans_nodes(access: AccessMode) -> bool {

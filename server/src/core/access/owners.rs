@@ -248,9 +248,6 @@ impl Access {
         if !announces_writes {
             self.on_first_write(turn, volume, &writer.node);
         }
-        if writer.hands_over && self.has_owner_on(turn, (volume, None), &writer.node) {
-            self.contests.on_attached(volume, &writer.node, turn.now());
-        }
     }
 
     /// In the step that rolls a volume back, shrinks it, begins to receive into it, or gives it another origin.
@@ -346,11 +343,8 @@ impl Access {
     ) {
         let mut record = self.ownership(turn, disk).clone();
         change(&mut record.owners);
-        if disk.1.is_none() {
-            if record.owners != self.ownership(turn, disk).owners {
-                self.contests.on_owners_changed(disk.0);
-            }
-            record.generation = if raises { record.generation.next() } else { record.generation };
+        if disk.1.is_none() && raises {
+            record.generation = record.generation.next();
         }
         assert!(record.generation >= self.ownership(turn, disk).generation, "a generation never falls");
         assert!(record.owners.len() <= GUESTS_MAX, "the owners of a disk are bounded");
@@ -373,9 +367,9 @@ impl Access {
         let Ownership { generation, owners: all } = self.ownership(turn, disk);
         let owners: Vec<Owner> =
             all.iter().filter(|owner| node.is_none_or(|node| owner.node == *node)).cloned().collect();
-        (!owners.is_empty()).then(|| OwnedDisk {
+        (!owners.is_empty()).then_some(OwnedDisk {
             disk,
-            is_contested: self.contests.is_contested(disk.0, turn.now()),
+            is_contested: false,
             ownership: Ownership { generation: *generation, owners },
         })
     }

@@ -38,7 +38,7 @@ impl Operations {
             R::MergeBacklog { from } => Ok(space.merge_backlog(turn, access, *from)),
             R::SnapshotsWeigh { targets } => self.weigh(lower, targets),
             R::SpaceHeldFrom { name, from, with } => {
-                held_by_snapshots(turn, name, *from, *with).map(OperatorReply::HeldPage)
+                held_by_snapshots(lower, name, *from, *with).map(OperatorReply::HeldPage)
             }
             R::SpaceUnreclaimable { name } => space.unreclaimable_of(turn, name),
             _ => return None,
@@ -91,7 +91,7 @@ impl Operations {
             created: volume.created,
             snapshots: volume.listed_snapshots() as u64,
             epoch: volume.epoch,
-            store_bytes: turn.state().store_bytes(id),
+            store_bytes: lower.space.held_bytes(turn, id),
             attached,
             blocked,
         }
@@ -107,7 +107,7 @@ impl Operations {
             epoch,
             size_bytes: snapshot.size_bytes,
             created: snapshot.created,
-            own_bytes: turn.state().own_bytes(volume, epoch),
+            own_bytes: lower.space.own_bytes(turn, volume, epoch),
             readers: turn
                 .state()
                 .readers_of(volume, epoch)
@@ -184,9 +184,14 @@ impl Operations {
 }
 
 /// A page of the space that a volume's snapshots hold, alone or in ranges. `with` selects the ranges that include one snapshot.
-fn held_by_snapshots(turn: &Turn, name: &Name, from: Epoch, with: Option<Epoch>) -> Outcome<HeldPage> {
+fn held_by_snapshots(lower: &Lower, name: &Name, from: Epoch, with: Option<Epoch>) -> Outcome<HeldPage> {
+    let Lower { turn, space, .. } = lower;
     let volume = turn.volume_id(name)?;
     let (mut held, mut next) = turn.state().held_by_snapshots(volume, from);
+    held.retain_mut(|(_, youngest, bytes)| {
+        *bytes = bytes.saturating_sub(space.bytes_in_doubt(turn, volume, |epoch| epoch == *youngest));
+        *bytes > 0
+    });
     if let Some(with) = with {
         held.retain(|&(oldest, youngest, _)| oldest < youngest && (oldest..=youngest).contains(&with));
         next = next.filter(|next| *next <= with);

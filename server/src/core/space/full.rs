@@ -55,6 +55,12 @@ impl Space {
         }
     }
 
+    /// Begins a measurement, unless one is under way.
+    pub(crate) fn measure_now(&mut self, turn: &mut Turn) {
+        self.watch.next = turn.now();
+        self.watch_space(turn);
+    }
+
     /// Returns whether the caller should make space.
     pub(crate) fn on_space_seen(&mut self, turn: &mut Turn, access: &Access, done: &TaskDone) -> bool {
         assert!(std::mem::take(&mut self.watch.is_measuring), "only a measurement that was started can end");
@@ -147,7 +153,6 @@ impl Space {
             .volumes()
             .map(|volume| volume.id)
             .filter(|volume| !is_space_held(turn, access, *volume));
-        let in_doubt = self.holes.in_doubt();
         let all = volumes.flat_map(|volume| {
             let may_go =
                 turn.state().snapshots(volume).filter(|snapshot| may_go(turn, volume, snapshot.epoch));
@@ -162,8 +167,7 @@ impl Space {
             // Deleting the youngest snapshot helps although it holds nothing yet, because its chunks then need no copy-out.
             let youngest = turn.state().youngest_live_snapshot(volume);
             let sharing = youngest.filter(|epoch| asking == Some(volume) && epochs.contains(epoch));
-            let chunk_bytes = turn.state().volume(volume).map_or(0, |of| of.chunk.bytes());
-            let perhaps_holes = in_doubt.get(&volume).map_or(0, |chunks| chunks * chunk_bytes);
+            let perhaps_holes = self.bytes_in_doubt(turn, volume, |epoch| epochs.contains(&epoch));
             let helps = sharing.is_some() || turn.state().frees_more_than(volume, &epochs, perhaps_holes);
             let rank = move |snapshot: &Snapshot| {
                 let epoch = snapshot.epoch;

@@ -51,6 +51,10 @@ pub(super) struct Space {
 }
 
 impl Space {
+    pub(super) fn new(turn: &Turn) -> Self {
+        Self { holes: HoleSearch::new(turn), ..Self::default() }
+    }
+
     pub(super) fn on_tick(&mut self, turn: &mut Turn) {
         self.watch_space(turn);
         self.reclaim.on_tick(turn.now());

@@ -47,8 +47,19 @@ impl Space {
             + if volume.is_layered() && turn.capabilities().allocation {
                 0
             } else {
-                turn.state().store_bytes(volume.id)
+                self.held_bytes(turn, volume.id)
             }
+    }
+
+    /// The space that only the snapshots of a volume hold.
+    pub(crate) fn held_bytes(&self, turn: &Turn, volume: VolumeId) -> u64 {
+        turn.state().store_bytes(volume).saturating_sub(self.bytes_in_doubt(turn, volume, |_| true))
+    }
+
+    /// The space that only one snapshot holds.
+    pub(crate) fn own_bytes(&self, turn: &Turn, volume: VolumeId, snapshot: Epoch) -> u64 {
+        let in_doubt = self.bytes_in_doubt(turn, volume, |epoch| epoch == snapshot);
+        turn.state().own_bytes(volume, snapshot).saturating_sub(in_doubt)
     }
 
     /// Goes on with the count, if one is under way.
@@ -76,14 +87,17 @@ impl Space {
             return Ok(OperatorReply::Bytes(0));
         }
         let all = turn.state().snapshots(volume).map(|snapshot| snapshot.epoch).collect();
-        let held = turn.state().store_bytes(volume).saturating_sub(self.freed_by(turn, volume, &all));
+        let held = self.held_bytes(turn, volume).saturating_sub(self.freed_by(turn, volume, &all));
         Ok(OperatorReply::Bytes(held.saturating_add(self.dead_in_files(turn, Some(volume)))))
     }
 
     /// Bytes that go back to the file system if these snapshots are deleted.
     pub(crate) fn freed_by(&self, turn: &Turn, volume: VolumeId, epochs: &BTreeSet<Epoch>) -> u64 {
         match turn.capabilities().punch {
-            true => turn.state().freed_by(volume, epochs),
+            true => {
+                let in_doubt = self.bytes_in_doubt(turn, volume, |epoch| epochs.contains(&epoch));
+                turn.state().freed_by(volume, epochs).saturating_sub(in_doubt)
+            }
             false => turn.state().freed_as_files(volume, epochs).0,
         }
     }

@@ -28,8 +28,6 @@ pub(super) struct Guest {
     has_had_disk: bool,
     pub(super) has_read: bool,
     pub(super) has_written: bool,
-    /// Nobody has written its volume since its own last write.
-    pub(super) wrote_last: bool,
     /// Who has changed its volume in a way that the guest must never see.
     pub(super) changed_by: Option<String>,
     /// It has had a fault, or another guest has taken over.
@@ -47,10 +45,6 @@ impl Guest {
 
     pub(super) fn is_remote(&self) -> bool {
         self.peer.consumer.is_none()
-    }
-
-    pub(super) fn is_device(&self) -> bool {
-        self.peer.front_end == FrontEnd::KernelDevice
     }
 }
 
@@ -102,7 +96,6 @@ impl World {
             has_had_disk: false,
             has_read: false,
             has_written: false,
-            wrote_last: false,
             changed_by: None,
             may_be_refused: false,
             started_beside_absent,

@@ -1,7 +1,7 @@
 //! Checks that a disk never changes behind its guest, and that no guest is stopped without a cause.
 //!
-//! A guest may see only these changes by others: an order that says to override it, the writes of the guest that it is the destination of,
-//! until its own first write, and those that a movable kernel device shares with other movable guests.
+//! A guest may see only these changes by others: an order that says to override it, and the writes of the guest that it is the destination
+//! of, until its own first write.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use csnap_proto::message::owner::{Access, Owner};
 use csnap_proto::{InstanceId, VolumeId};
 
 use super::guest::Guest;
-use super::world::{LEASE_SECONDS, World};
+use super::world::World;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
@@ -68,7 +68,6 @@ impl World {
             };
             let is_superseded = writer.is_some_and(|writer| {
                 [guest.access, writer.access] == [Access::Movable; 2]
-                    && !guest.is_device()
                     && (guest.began < writer.began || guest.has_written)
             });
             let is_early = writer.is_some_and(|writer| guest.number < writer.number) && !guest.has_read;
@@ -83,14 +82,13 @@ impl World {
             }));
             self.reached.extend((is_excused && writer.is_none()).then_some("overridden"));
             let guest = &mut self.guests[index];
-            (guest.may_be_refused, guest.wrote_last) =
-                (guest.may_be_refused || is_superseded || is_overtaken, false);
+            guest.may_be_refused |= is_superseded || is_overtaken;
             if guest.has_read && !is_excused {
                 guest.changed_by.get_or_insert_with(|| format!("{change:?}"));
             }
         }
         if let Some(writer) = writer {
-            (self.guests[writer].has_written, self.guests[writer].wrote_last) = (true, true);
+            self.guests[writer].has_written = true;
         }
     }
 
@@ -98,13 +96,8 @@ impl World {
         if [guest.access, writer.access] != [Access::Movable; 2] || guest.key == writer.key {
             return false;
         }
-        // The source of a migration needs an exporter.
-        if guest.is_device() {
-            return !(guest.wrote_last && self.nodes[guest.node].silent_seconds > LEASE_SECONDS);
-        }
         let is_source = writer.began < guest.began && !guest.started_beside_absent.contains(&writer.key.0);
         !guest.has_written && is_source
-            || writer.is_device() && (!guest.has_written || writer.node == guest.node)
     }
 
     fn is_owner(&self, guest: &Guest) -> bool {

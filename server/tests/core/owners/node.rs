@@ -22,8 +22,6 @@ pub(super) struct Node {
     pub(super) dead: Vec<InstanceId>,
     is_cut_off: bool,
     pub(super) attached: BTreeMap<VolumeId, Attachment>,
-    /// For how long the current server has not heard from an exporter here.
-    pub(super) silent_seconds: u32,
 }
 
 #[derive(Clone)]
@@ -58,7 +56,6 @@ impl Node {
             dead: Vec::new(),
             is_cut_off: false,
             attached: BTreeMap::new(),
-            silent_seconds: 0,
         }
     }
 
@@ -314,7 +311,6 @@ impl World {
             self.reconnect(node);
         }
         self.reap(node);
-        self.nodes[node].silent_seconds = 0;
         if self.nodes[node].exporter.is_none() {
             let (instance, now) = (InstanceId(self.unique()), self.exporter_time());
             let Node { name, exporter, table, files, .. } = &mut self.nodes[node];

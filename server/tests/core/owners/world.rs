@@ -31,7 +31,7 @@ pub(super) const REMOTE_FROM: u64 = 1 << 32;
 pub(super) const DEVICES_FROM: u64 = 2 << 32;
 
 const STEPS: usize = 400;
-pub(super) const LEASE_SECONDS: u32 = 4;
+const LEASE_SECONDS: u32 = 4;
 const VOLUMES: [&str; 2] = ["a", "b"];
 
 /// The exporters' clocks run this much faster than the server's, so that their timeout of a minute is reached.
@@ -89,6 +89,9 @@ impl World {
         };
         world.create("a");
         (0..3).for_each(|node| world.repair(node));
+        if world.has_many_devices && seed % 4 == 0 {
+            world.abandon_a_migration();
+        }
         let movable = [0.0, 0.5, 1.0][world.rng.index(3)];
         for _ in 0..STEPS {
             world.step(movable);
@@ -96,6 +99,33 @@ impl World {
         }
         world.desk.check();
         world.expect_every_volume_freed().map(|()| world.reached)
+    }
+
+    /// A destination reads, and is evicted. Its source writes on and stops, and then the destination returns. Random steps hardly get here.
+    fn abandon_a_migration(&mut self) {
+        let act = |world: &mut Self, node: usize, action: fn(&mut Self, usize), times: u32| {
+            for _ in 0..times {
+                world
+                    .guests
+                    .iter()
+                    .position(|guest| guest.node == node)
+                    .into_iter()
+                    .for_each(|guest| action(world, guest));
+            }
+        };
+        for (node, uses) in [(0, 6), (1, 2)] {
+            self.start_guest(node, "a", Access::Movable);
+            act(self, node, Self::use_disk, uses);
+        }
+        act(self, 0, Self::use_disk, 2);
+        self.cut_off(1);
+        self.pass_seconds(2 * LEASE_SECONDS);
+        self.start_guest(2, "a", Access::Movable);
+        act(self, 0, Self::use_disk, 4);
+        act(self, 0, Self::stop_guest, 1);
+        act(self, 2, Self::stop_guest, 1);
+        self.repair(1);
+        act(self, 1, Self::use_disk, 3);
     }
 
     fn step(&mut self, movable: f64) {
@@ -235,7 +265,6 @@ impl World {
         self.desk =
             serve(self.desk.core.term().next(), loader.finish().expect("it is whole"), self.flaws.server);
         self.desk.wall = wall;
-        self.nodes.iter_mut().for_each(|node| node.silent_seconds = 0);
         (0..3).for_each(|node| self.reconnect(node));
     }
 
@@ -244,7 +273,6 @@ impl World {
             let fenced = self.fenced.len();
             self.desk.wall.0 += 1000;
             self.seconds += 1;
-            self.nodes.iter_mut().filter(|node| !node.is_well()).for_each(|node| node.silent_seconds += 1);
             self.desk.pass(Duration::from_secs(1));
             self.settle();
             if self.fenced.len() > fenced {

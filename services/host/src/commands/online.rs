@@ -9,6 +9,7 @@ use csnap_admin::installed::Installed;
 use csnap_admin::process::notice;
 use csnap_admin::{agents, one_line};
 use csnap_proto::message::local::ToAgent;
+use csnap_transport::whole;
 use futures_util::future::join_all;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
@@ -116,6 +117,7 @@ fn stops_processes(job: &str) -> bool {
 }
 
 async fn systemctl(arguments: &[&str]) -> anyhow::Result<String> {
-    let output = Command::new("systemctl").args(arguments).output().await.context("cannot run systemctl")?;
+    let output =
+        whole::output(Command::new("systemctl").args(arguments)).await.context("cannot run systemctl")?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -89,7 +89,7 @@ pub(super) async fn wait_until_serving(pool: &Cluster) -> bool {
         let problems = Box::pin(pool.health()).await.problems;
         match problems.first() {
             Some(first) if first.severity == Severity::Down && began.elapsed() > SERVES_WITHIN => {
-                notice(format_args!("the pool does not serve yet: {}; {}", first.message, first.cure));
+                notice(format_args!("the pool does not serve yet: {}; see csnap health", first.message));
                 return false;
             }
             Some(first) if first.severity == Severity::Down => {}

@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! - Each change of an incident raises its serial number, and a receiver gets each number at most once, unless a delivery's outcome is lost.
+//! - No problem hides another: a message with new words is reported, although its key was reported before.
 //! - A problem ends only when a host that has seen it looks again, and nothing hides it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,12 @@ const FLAPS_MAX: u32 = 4;
 
 /// A problem that comes back later than this does not flap.
 const CALM_SECONDS: i64 = 6 * 3600;
+
+/// A problem whose message has new words is reported again. Each such report doubles the wait for the next, up to this often.
+const REVISIONS_MAX: u32 = 5;
+
+/// An incident remembers at most this many words.
+const WORDS_MAX: usize = 400;
 
 const REPEAT_SECONDS: i64 = 86_400;
 
@@ -66,6 +73,11 @@ pub(crate) struct Incident {
     pub(crate) since: i64,
     pub(crate) changed: i64,
     flaps: u32,
+    /// How often the problem was reported again because it had changed, and the words of its earlier messages.
+    #[serde(default)]
+    revisions: u32,
+    #[serde(default)]
+    words: BTreeSet<String>,
     /// The receivers that have got this serial number.
     told: BTreeSet<Receiver>,
 }
@@ -100,9 +112,41 @@ struct Presence {
     since: i64,
     last_at: i64,
     seconds: i64,
+    /// Since when its message says something that the receivers have not been told.
+    differs_since: Option<i64>,
+}
+
+impl Sight {
+    /// Problems that would have the same key each get their own, so that none hides another.
+    pub(crate) fn of(
+        findings: impl IntoIterator<Item = Finding>,
+        names: &BTreeSet<Name>,
+        pools: BTreeSet<String>,
+    ) -> Self {
+        let mut sight = Self { findings: BTreeMap::new(), pools };
+        for finding in findings {
+            let mut key = finding.key(names);
+            if sight.findings.get(&key).is_some_and(|first| !first.words().eq(finding.words())) {
+                let hash = blake3::hash(Vec::from_iter(finding.words()).join(" ").as_bytes());
+                key += &format!(" ({})", &hash.to_hex()[..8]);
+            }
+            sight.findings.entry(key).or_insert(finding);
+        }
+        sight
+    }
 }
 
 impl Finding {
+    /// The words of the message, without its figures, units, ids and names of snapshots, which change while the problem stays the same.
+    fn words(&self) -> impl Iterator<Item = &str> {
+        let words = self.message.split(' ').map(|word| word.split('@').next().unwrap_or(word));
+        words.map(|word| word.trim_matches(|it: char| !it.is_alphanumeric())).filter(|word| {
+            let is_id = word.len() >= 8 && word.chars().all(|it| it.is_ascii_hexdigit());
+            let is_unit = ["s", "ms", "µs", "day", "days"].contains(word);
+            word.starts_with(char::is_alphabetic) && !is_id && !is_unit
+        })
+    }
+
     pub(crate) fn is_down(&self) -> bool {
         self.severity == "down"
     }
@@ -177,15 +221,18 @@ impl Watch {
     pub(crate) fn note(&mut self, survey: &Survey, ledger: &Ledger, now: i64) {
         let step = (now - std::mem::replace(&mut self.noted_at, now)).clamp(0, LASTS_SECONDS);
         self.present.retain(|_, it| (0..=QUIET_SECONDS).contains(&(now - it.last_at)));
-        for key in survey.found.keys() {
+        let open = |key: &String| ledger.0.get(key).filter(|it| it.event != Event::Resolved);
+        for (key, (finding, _)) in &survey.found {
             let it = self.present.entry(key.clone()).or_insert(Presence {
                 since: now,
                 last_at: now,
                 seconds: -step,
+                differs_since: None,
             });
             (it.last_at, it.seconds) = (now, it.seconds + step);
+            let differs = open(key).is_some_and(|incident| incident.lacks_words_of(finding));
+            it.differs_since = differs.then(|| it.differs_since.unwrap_or(now));
         }
-        let open = |key: &String| ledger.0.get(key).filter(|it| it.event != Event::Resolved);
         let began = |key: &String| open(key).map_or(self.present[key].since, |it| it.since);
         let absent = ledger
             .0
@@ -197,6 +244,13 @@ impl Watch {
 }
 
 impl Incident {
+    /// Whether the problem has got another cause, or concerns more volumes or hosts.
+    fn lacks_words_of(&self, finding: &Finding) -> bool {
+        finding
+            .words()
+            .any(|word| !self.words.contains(word) && self.finding.words().all(|told| told != word))
+    }
+
     fn advance(&mut self, event: Event, now: i64) {
         (self.serial, self.event, self.changed) = (now.max(self.serial + 1), event, now);
         self.told.clear();
@@ -206,16 +260,28 @@ impl Incident {
 impl Ledger {
     /// For the host that decides.
     pub(crate) fn judge(&mut self, survey: &Survey, watch: &Watch, now: i64) {
-        for (key, Presence { since, .. }) in
+        for (key, Presence { since, differs_since, .. }) in
             watch.present.iter().filter(|(_, it)| it.seconds >= LASTS_SECONDS)
         {
             let Some((finding, seen_on)) = survey.found.get(key).cloned() else { continue };
             let former = self.0.remove(key);
+            let is_revised = |open: &Incident| {
+                differs_since.is_some_and(|since| now - since >= LASTS_SECONDS)
+                    && open.lacks_words_of(&finding)
+                    && (now - open.changed).abs() >= LASTS_SECONDS << open.revisions.min(REVISIONS_MAX)
+            };
+            let (mut revisions, mut words) = (0, BTreeSet::new());
             let (event, since, flaps) = match &former {
                 None => (Event::Problem, *since, 0),
                 Some(ended) if ended.event == Event::Resolved => {
                     let is_calm = now - ended.changed > CALM_SECONDS;
                     (Event::Problem, *since, if is_calm { 0 } else { FLAPS_MAX.min(ended.flaps + 1) })
+                }
+                Some(open) if is_revised(open) => {
+                    revisions = open.revisions.saturating_add(1);
+                    let told = open.finding.words().map(str::to_owned).chain(open.words.iter().cloned());
+                    words = told.take(WORDS_MAX).collect();
+                    (Event::Problem, open.since, open.flaps)
                 }
                 Some(open) if (now - open.changed).abs() >= REPEAT_SECONDS => {
                     (Event::Reminder, open.since, open.flaps)
@@ -229,7 +295,18 @@ impl Ledger {
             let told = BTreeSet::new();
             self.0.insert(
                 key.clone(),
-                Incident { serial, event, finding, seen_on, since, changed: now, flaps, told },
+                Incident {
+                    serial,
+                    event,
+                    finding,
+                    seen_on,
+                    since,
+                    changed: now,
+                    flaps,
+                    revisions,
+                    words,
+                    told,
+                },
             );
         }
         for (key, incident) in self.0.iter_mut().filter(|(_, it)| it.event != Event::Resolved) {

@@ -47,13 +47,19 @@ async fn advance(host: &Daemon) -> anyhow::Result<Vec<String>> {
         Ok(())
     })?;
     let record = host.own_record()?;
-    let cure = match record.recovery_in_progress() {
-        Some(_) => "",
-        None => " (if their majority is lost for good, run csnap cluster recover)",
+    let cure = |service| {
+        let keepers = record.keepers(service);
+        let is_majority_away = 2 * keepers.iter().filter(|name| host.answers(name)).count() <= keepers.len();
+        match is_majority_away && !keepers.is_empty() && record.recovery_in_progress().is_none() {
+            true => {
+                " (start their hosts; only if their majority is lost for good, run csnap cluster recover)"
+            }
+            false => "",
+        }
     };
     let leaderless = record.services().into_iter().filter(|service| !groups.contains_key(service));
     let mut waits: Vec<_> =
-        leaderless.map(|service| format!("the {service}s have no leader{cure}")).collect();
+        leaderless.map(|service| format!("the {service}s have no leader{}", cure(service))).collect();
     if groups.contains_key(&Service::Lockd) {
         waits.extend(groups::create_lockspaces(&host.tls, &record).await.err().as_ref().map(one_line));
     }

@@ -249,7 +249,8 @@ fn summary(
     let census =
         repositories::Census::of(reports.iter().filter_map(|(name, it)| Some((name, it.as_ref().ok()?))));
     let (ambiguous_repositories, ambiguities): (_, Vec<_>) = census.ambiguities().unzip();
-    problems.extend(ambiguities);
+    let answers = || reports.iter().filter_map(|(name, it)| Some((name, it.as_ref().ok()?)));
+    problems.extend(ambiguities.into_iter().chain(answers().filter_map(keys::lacks_tpm)));
     HostSummary {
         members: servers,
         witnesses,
@@ -260,7 +261,8 @@ fn summary(
         problems,
         repositories: census.names().filter(|_| has_asked_all),
         ambiguous_repositories,
-        keys: keys::of_hosts(reports.iter().filter_map(|(name, it)| Some((name, it.as_ref().ok()?)))),
+        keys: keys::of_hosts(answers()),
+        seals: answers().filter_map(|(name, it)| Some((name.clone(), it.seal?.to_string()))).collect(),
         authority: Some((authority.clone(), record.certificate_seconds)),
     }
 }

@@ -1,13 +1,12 @@
-//! Stops the daemons of a host that is no member any more. It deletes its master keys, and no data.
+//! Stops the daemons of a host that is no member any more. It deletes its keyring, and no data.
 
 use std::path::Path;
 
 use csnap_admin::{agents, fail};
-use csnap_keys::Home;
 use csnap_transport::certificate::Certificate;
 
-use super::duties;
 use super::state::Daemon;
+use super::{duties, keys};
 use crate::core::record::{Member, ROLES, Record};
 use crate::machine::applied::Applied;
 use crate::machine::files;
@@ -42,7 +41,7 @@ pub(super) async fn in_order(host: &Daemon) -> anyhow::Result<()> {
 }
 
 async fn retire(host: &Daemon) -> anyhow::Result<()> {
-    host.note("delete its master keys", Home::of(&host.layout.run).forget().map_err(Into::into));
+    host.note("delete its secrets", keys::forget(host).await);
     host.manager.retire_node().await
 }
 

@@ -73,6 +73,7 @@ pub fn run(config: &Path, release: &'static str, is_supervised: bool) -> anyhow:
             never = certificates::run(&host) => match never {},
             never = apply::run(&host) => match never {},
             never = authority::run(&host) => match never {},
+            never = keys::run(&host) => match never {},
             never = notify::run(&host) => match never {},
             never = viewers::run(&host) => match never {},
             never = conduct::run(&host) => match never {},

@@ -10,21 +10,22 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use csnap::{Cluster, Problem};
+use csnap::{Cluster, Code, Problem};
 use csnap_admin::installed::Installed;
-use csnap_admin::{PoolName, agents, one_line};
+use csnap_admin::{PoolName, agents, code_of, one_line};
+use csnap_keys::{Home, Keyring};
 use csnap_proto::Name;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 
-use super::gossip;
 use super::state::{Daemon, TICK};
+use super::{gossip, keys};
 use crate::ca;
 use crate::commands::view::{NO_SERVER, NO_SERVER_CURE};
 use crate::core::host::Host;
 use crate::core::incidents::{Finding, News, Receiver, Sight, Survey, Watch};
 use crate::core::record::{Member, Record};
-use crate::notify::{Letter, Notifications, TimedOut};
+use crate::notify::{Notifications, TimedOut};
 use crate::wire::{Request, Silence};
 
 const CHECK_EVERY: Duration = Duration::from_secs(10);
@@ -52,9 +53,13 @@ enum Delivery {
 
 impl Notifier {
     pub(super) fn open(layout: &Installed) -> Self {
+        let mut state = Notifications::read(layout);
+        if let Ok(keyring) = Home::of(&layout.run).peek() {
+            state.merge(&Notifications::in_keyring(&keyring), ca::seconds());
+        }
         Self {
-            state: Notifications::read(layout).into(),
-            is_unsaved: false.into(),
+            state: state.into(),
+            is_unsaved: true.into(),
             sight: None.into(),
             deliveries: RefCell::default(),
         }
@@ -85,6 +90,17 @@ fn change(host: &Daemon, change: impl FnOnce(&mut Notifications)) -> anyhow::Res
     host.notifier.is_unsaved.set(saved.is_err());
     host.note("save the state of notifications", saved.as_ref().map_err(|it| anyhow!(one_line(it))).copied());
     saved.context("the change holds, but is not saved on this host yet")
+}
+
+/// Takes in the webhooks of a keyring that may just have been unsealed, and saves those that it lacks.
+pub(super) async fn keep_secrets(host: &Daemon, keyring: &Keyring) -> anyhow::Result<()> {
+    let saved = change(host, |own| own.merge(&Notifications::in_keyring(keyring), ca::seconds()));
+    let state = host.notifier.state.borrow().clone();
+    // The rest must be in its file first, because the entry that comes from 0.5 has all receivers.
+    if saved.is_err() || state.are_secrets_in(keyring) {
+        return Ok(());
+    }
+    keys::change(host, move |home| Ok(home.update(|keyring| state.store_secrets(keyring))?)).await
 }
 
 /// Answers [`Request::MergeNotifications`].
@@ -137,7 +153,7 @@ async fn look(host: &Daemon) -> Sight {
         let is_alone =
             !record.iter().flat_map(|it| it.hosts(Member::is_server)).any(|it| host.answers(&it.name));
         let finding = is_alone.then_some(Finding { pool, check, severity, message, cure });
-        return Sight { findings: finding.into_iter().map(|it| (it.key(&names), it)).collect(), pools };
+        return Sight::of(finding, &names, pools);
     }
     for pool in host.layout.pools() {
         if agents::status(&pool.run.join("agent.sock")).await.is_ok() {
@@ -149,10 +165,9 @@ async fn look(host: &Daemon) -> Sight {
     let finding = |Problem { check, severity, message, cure, pool, .. }| {
         let (pool, severity) =
             (pool.unwrap_or_else(|| PoolName::FIRST.to_string()), severity.as_str().to_owned());
-        let finding = Finding { pool, check: check.to_owned(), severity, message, cure };
-        (finding.key(&names), finding)
+        Finding { pool, check: check.to_owned(), severity, message, cure }
     };
-    Sight { findings: health.problems.into_iter().map(finding).collect(), pools }
+    Sight::of(health.problems.into_iter().map(finding), &names, pools)
 }
 
 fn decide(host: &Rc<Daemon>, record: &Record, watch: &mut Watch) {
@@ -165,7 +180,9 @@ fn decide(host: &Rc<Daemon>, record: &Record, watch: &mut Watch) {
     watch.note(&survey, &notifier.state.borrow().ledger, now);
     let mut hosts = Vec::from_iter(sights.keys().filter_map(|name| record.host(name).ok()));
     hosts.sort_by_key(|it| record.is_witness(&it.name));
-    let is_reporter = hosts.first().is_some_and(|first| first.name == host.node);
+    // During a pause nobody judges, so a problem that begins and ends within the pause is never reported.
+    let is_reporter = hosts.first().is_some_and(|first| first.name == host.node)
+        && notifier.state.borrow().paused_until(now).is_none();
     if is_reporter {
         let judge = |state: &mut Notifications| {
             state.ledger.judge(&survey, watch, now);
@@ -195,36 +212,68 @@ fn decide(host: &Rc<Daemon>, record: &Record, watch: &mut Watch) {
     host.note("send notifications", failures.map_or(Ok(()), |why| Err(anyhow::Error::msg(why))));
 }
 
-/// If this host cannot send, as when it has no route out, each of the other `hosts` tries.
-async fn deliver(host: Rc<Daemon>, receiver: Receiver, news: News, hosts: Vec<Host>, pause: Duration) {
-    let name = &receiver.0;
-    let mut result = deliver_here(&host, name, &news).await;
-    let mut may_have_arrived = result.as_ref().is_err_and(anyhow::Error::is::<TimedOut>);
-    for other in hosts.iter().filter(|other| other.name != host.node) {
-        if result.is_ok() || may_have_arrived {
-            break;
-        }
-        match host.ask::<()>(other, &Request::Deliver(name.clone(), news.clone())).await {
-            Ok(()) => result = Ok(()),
-            Err(error) => {
-                may_have_arrived = Silence::of(&error).is_some() || one_line(&error) == TimedOut.to_string();
+/// Sends news in as many messages as the receiver needs. A message that the receiver refuses holds no other up.
+async fn deliver(host: Rc<Daemon>, receiver: Receiver, news: News, hosts: Vec<Host>, mut pause: Duration) {
+    let (name, mut failure) = (&receiver.0, None);
+    let destination = host.notifier.state.borrow().destination(name);
+    let mut messages = destination.map(|it| it.divide(&host.node, news)).unwrap_or_default();
+    messages.reverse();
+    while let Some(news) = messages.pop() {
+        match deliver_anyhow(&host, name, &news, &hosts).await {
+            Ok(outcome) => {
+                tracing::info!("{} incidents for {name}: {outcome}", news.len());
+                let _ = change(&host, |state| state.ledger.note_told(&receiver, &news));
+                // A receiver that only limits the rate gets the rest soon.
+                pause = RETRY[0];
+            }
+            Err((error, _)) if code_of(&error) == Code::Invalid && news.len() > 1 => {
+                messages.extend(news.into_iter().map(|incident| News::from([incident])));
+            }
+            Err((error, may_have_arrived)) => {
+                let pause = pause.min(if may_have_arrived { REPEAT_UNANSWERED_MAX } else { RETRY[1] });
+                failure = Some(Delivery::Failed { why: one_line(&error), at: Instant::now(), pause });
+                if code_of(&error) != Code::Invalid {
+                    break;
+                }
             }
         }
     }
-    if let Err(error) = result {
-        let pause = pause.min(if may_have_arrived { REPEAT_UNANSWERED_MAX } else { RETRY[1] });
-        let failed = Delivery::Failed { why: one_line(&error), at: Instant::now(), pause };
-        return drop(host.notifier.deliveries.borrow_mut().insert(receiver, failed));
-    }
-    tracing::info!("told {name} of {} incidents", news.len());
-    let _ = change(&host, |state| state.ledger.note_told(&receiver, &news));
-    host.notifier.deliveries.borrow_mut().remove(&receiver);
+    match failure {
+        Some(failed) => host.notifier.deliveries.borrow_mut().insert(receiver, failed),
+        None => host.notifier.deliveries.borrow_mut().remove(&receiver),
+    };
     gossip::exchange_with_all(&host, &hosts).await;
 }
 
-/// Answers [`Request::Deliver`].
-pub(super) async fn deliver_here(host: &Daemon, name: &Name, news: &News) -> anyhow::Result<()> {
-    let target = host.notifier.state.borrow().target(name).cloned();
-    let target = target.with_context(|| format!("{} does not know the receiver yet", host.node))?;
-    target.send(&Letter::new(&host.node, news)).await
+/// If this host cannot send, as when it has no route out, each of the other `hosts` tries. A failure says whether the message may have
+/// arrived.
+async fn deliver_anyhow(
+    host: &Daemon,
+    name: &Name,
+    news: &News,
+    hosts: &[Host],
+) -> Result<&'static str, (anyhow::Error, bool)> {
+    let mut error = match deliver_here(host, name, news).await {
+        Ok(outcome) => return Ok(outcome),
+        Err(error) if error.is::<TimedOut>() => return Err((error, true)),
+        Err(error) => error,
+    };
+    for other in hosts.iter().filter(|other| other.name != host.node) {
+        match host.ask::<()>(other, &Request::Deliver(name.clone(), news.clone())).await {
+            Ok(()) => return Ok("passed on by another host"),
+            Err(theirs) if Silence::of(&theirs).is_some() || one_line(&theirs) == TimedOut.to_string() => {
+                return Err((error, true));
+            }
+            Err(theirs) if code_of(&theirs) == Code::Invalid => error = theirs,
+            Err(_) => {}
+        }
+    }
+    Err((error, false))
+}
+
+/// Answers [`Request::Deliver`]. Returns what has become of the message.
+pub(super) async fn deliver_here(host: &Daemon, name: &Name, news: &News) -> anyhow::Result<&'static str> {
+    let destination = host.notifier.state.borrow().destination(name);
+    let destination = destination.with_context(|| format!("{} does not know the receiver yet", host.node))?;
+    destination.send(&host.node, news).await.map(|()| destination.target.outcome())
 }

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use csnap::{Cluster, RepositorySummary};
+use csnap::{Cluster, RepositorySummary, SharedRepository};
 use csnap_admin::{Cure, text};
 use csnap_proto::Name;
 
+use super::keys;
 use super::state::Daemon;
 use crate::core::host::Host;
 use crate::wire::{Report, Request};
@@ -13,10 +14,28 @@ use crate::wire::{Report, Request};
 type Summaries = BTreeMap<Name, RepositorySummary>;
 
 pub(super) fn of_this_host(host: &Daemon) -> Option<Summaries> {
-    if host.layout.is_witness() {
+    if !keys::may_have_keys(host) {
         return Some(Summaries::new());
     }
-    Cluster::new(&host.layout.run).repository_summaries().ok()
+    unsealed(host).ok()?.repository_summaries().ok()
+}
+
+/// The library would unseal the keyring on the daemon's thread.
+fn unsealed(host: &Daemon) -> anyhow::Result<Cluster> {
+    keys::home(host).peek()?;
+    Ok(Cluster::new(&host.layout.run))
+}
+
+pub(super) fn shared(host: &Daemon, name: &Name) -> anyhow::Result<SharedRepository> {
+    Ok(unsealed(host)?.shared_repository(name))
+}
+
+pub(super) async fn adopt(host: &Daemon, name: &Name, theirs: SharedRepository) -> anyhow::Result<()> {
+    if !keys::may_have_keys(host) {
+        return Ok(());
+    }
+    let (cluster, name) = (unsealed(host)?, name.clone());
+    keys::change(host, move |_| cluster.adopt_repository(&name, theirs)).await
 }
 
 pub(super) fn involves_witness(host: &Daemon, other: &Name) -> bool {
@@ -28,12 +47,12 @@ pub(super) async fn exchange(host: &Daemon, other: &Host, theirs: &Summaries) ->
     if involves_witness(host, &other.name) {
         return Ok(());
     }
-    let (cluster, Some(ours)) = (Cluster::new(&host.layout.run), of_this_host(host)) else { return Ok(()) };
+    let Some(ours) = of_this_host(host) else { return Ok(()) };
     let names = BTreeSet::from_iter(ours.keys().chain(theirs.keys()));
     for name in names.into_iter().filter(|name| ours.get(name) != theirs.get(name)) {
-        let request = Request::MergeRepository(name.clone(), Box::new(cluster.shared_repository(name)));
+        let request = Request::MergeRepository(name.clone(), Box::new(shared(host, name)?));
         if let Ok(merged) = host.ask(other, &request).await {
-            cluster.adopt_repository(name, merged)?;
+            adopt(host, name, merged).await?;
         }
     }
     Ok(())

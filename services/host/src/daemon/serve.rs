@@ -5,7 +5,6 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::rc::Rc;
 
 use anyhow::Context;
-use csnap::Cluster;
 use csnap_admin::installed::Installed;
 use csnap_admin::{binary, fail};
 use csnap_proto::{Name, Role};
@@ -146,7 +145,9 @@ async fn answer(host: &Daemon, operator: Option<Name>, request: Request) -> anyh
         Request::Preview(change) => Ok(to_value(Box::pin(preview(host, &change)).await?)?),
         Request::Room(pool) => Ok(Box::pin(duties::room_for_replica(host, pool)).await?.into()),
         Request::MergeNotifications(state) => Ok(to_value(notify::merge(host, &state)?)?),
-        Request::Deliver(receiver, news) => notify::deliver_here(host, &receiver, &news).await.map(done),
+        Request::Deliver(receiver, news) => {
+            notify::deliver_here(host, &receiver, &news).await.map(|_| Value::Null)
+        }
         Request::View(arguments) => Ok(to_value(viewer::capture(&host.layout, &arguments).await?)?),
         Request::Dossier => Ok(to_value(Box::pin(dossier::collect(&host.layout)).await)?),
         Request::MergeRepository(..) | Request::MergeKeys(_)
@@ -154,11 +155,10 @@ async fn answer(host: &Daemon, operator: Option<Name>, request: Request) -> anyh
         {
             fail!(Denied, "a witness holds no key")
         }
-        Request::MergeKeys(keyring) => Ok(to_value(keys::merge(host, keyring)?)?),
+        Request::MergeKeys(keyring) => Ok(to_value(keys::merge(host, keyring).await?)?),
         Request::MergeRepository(name, shared) => {
-            let cluster = Cluster::new(&host.layout.run);
-            host.note("save a repository", cluster.adopt_repository(&name, *shared));
-            Ok(to_value(cluster.shared_repository(&name))?)
+            host.note("save a repository", repositories::adopt(host, &name, *shared).await);
+            Ok(to_value(repositories::shared(host, &name)?)?)
         }
     }
 }

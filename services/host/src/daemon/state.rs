@@ -15,9 +15,9 @@ use csnap_transport::certificate::Certificate;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, watch};
 
-use super::last_copy;
 use super::notify::Notifier;
 use super::relay::Relay;
+use super::{keys, last_copy};
 use crate::ca;
 use crate::core::host::Host;
 use crate::core::record::{FORMAT, ROLES, Record, Settings, Version};
@@ -55,6 +55,9 @@ pub(super) struct Daemon {
     /// The replicas that a scrub has found to be needed.
     pub(super) last_copy: RefCell<BTreeMap<(PoolName, Name), last_copy::Refusal>>,
     pub(super) notifier: Notifier,
+    pub(super) keyring_changes: keys::Changes,
+    /// The host has deleted its secrets, and takes none again.
+    pub(super) has_left: Cell<bool>,
     /// The last failure of each task.
     troubles: RefCell<BTreeMap<&'static str, String>>,
 }
@@ -70,6 +73,8 @@ impl Daemon {
             node: tls.own().caller.name,
             record: watch::Sender::new(files::read_json(&layout.record_file()).map(Rc::new)),
             notifier: Notifier::open(&layout),
+            keyring_changes: keys::Changes::default(),
+            has_left: Cell::default(),
             release,
             manager,
             layout,
@@ -207,7 +212,8 @@ impl Daemon {
             seconds: ca::seconds(),
             certificates: self.certificates(),
             settings: self.settings(),
-            keys: super::keys::of_this_host(self),
+            keys: keys::of_this_host(self),
+            seal: Some(keys::home(self).seal()),
             repositories: super::repositories::of_this_host(self),
             notifications: Some(self.notifier.digest()),
             sight: self.notifier.sight(),

@@ -11,8 +11,9 @@ use std::time::Duration;
 use anyhow::Context;
 use csnap_admin::binary;
 use csnap_admin::process::notice;
+use csnap_transport::whole::LINE_BYTES_MAX;
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -76,9 +77,10 @@ impl Program {
 
 /// Shows the errors that a child, and the children of an agent, exit with. They come through a pipe because the log may lie on a full disk.
 async fn relay(name: String, errors: ChildStdout) {
-    let mut lines = BufReader::new(errors).lines();
-    while let Ok(Some(line)) = lines.next_line().await {
-        tell_once(&name, &format!("{name}: {line}"));
+    let (mut errors, mut line) = (BufReader::new(errors), Vec::new());
+    while (&mut errors).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await.is_ok_and(|count| count > 0) {
+        tell_once(&name, &format!("{name}: {}", String::from_utf8_lossy(&line).trim_end()));
+        line.clear();
     }
 }
 

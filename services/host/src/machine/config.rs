@@ -17,7 +17,7 @@ use csnap_exporter::LocalAccess;
 use csnap_lockd::shell::LockdConfig;
 use csnap_proto::{Caller, Role};
 use csnap_server::shell::FenceAgent;
-use csnap_transport::{Account, Tls, TlsConfig, secret};
+use csnap_transport::{Account, Tls, TlsConfig, secret, whole};
 
 /// As in `operator.toml`.
 #[derive(serde::Deserialize)]
@@ -80,13 +80,24 @@ pub fn read_token(
     } else if file != Path::new("-") {
         return read_secret(file);
     } else if !std::io::stdin().is_terminal() {
-        let (stdin, open) = (Path::new("/dev/stdin"), std::io::stdin().as_fd().try_clone_to_owned()?.into());
-        return read_open_secret(open, &stdin.canonicalize().unwrap_or(stdin.into()));
+        return read_secret_input();
     }
     csnap_admin::process::notice("paste the token, and press Enter");
     let mut text = String::new();
-    while !is_whole(&text) && std::io::stdin().read_line(&mut text)? > "\n".len() {}
+    while !is_whole(&text) && text.len() as u64 <= FILE_BYTES_MAX {
+        let line = whole::line(std::io::stdin().lock())?;
+        text += &line;
+        if line.len() <= "\n".len() {
+            break;
+        }
+    }
     Ok(text)
+}
+
+/// As [`read_secret`], for standard input.
+pub fn read_secret_input() -> anyhow::Result<String> {
+    let (stdin, open) = (Path::new("/dev/stdin"), std::io::stdin().as_fd().try_clone_to_owned()?.into());
+    read_open_secret(open, &stdin.canonicalize().unwrap_or(stdin.into()))
 }
 
 fn read_from(open: File, file: &Path) -> anyhow::Result<String> {

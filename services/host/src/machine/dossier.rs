@@ -11,6 +11,7 @@ use std::time::Duration;
 use csnap_admin::installed::Installed;
 use csnap_admin::one_line;
 use csnap_agent::config::FenceConfig;
+use csnap_transport::whole;
 use futures_util::future::join_all;
 use tokio::process::Command;
 use tokio::time::timeout;
@@ -96,7 +97,8 @@ async fn views(layout: &Installed) -> Vec<(String, String)> {
 }
 
 async fn output_of(words: &[&str]) -> String {
-    match timeout(PROGRAM_WITHIN, Command::new(words[0]).args(&words[1..]).kill_on_drop(true).output()).await
+    match timeout(PROGRAM_WITHIN, whole::output(Command::new(words[0]).args(&words[1..]).kill_on_drop(true)))
+        .await
     {
         Ok(Ok(output)) => String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
         Ok(Err(error)) => format!("{error}\n"),

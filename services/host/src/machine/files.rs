@@ -8,6 +8,7 @@ use anyhow::Context;
 use csnap_admin::PoolName;
 use csnap_admin::installed::{Installed, POOLS};
 use csnap_proto::{Name, Role};
+use csnap_transport::whole;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use toml_edit::{DocumentMut, Item, Value};
@@ -291,7 +292,7 @@ pub(crate) fn is_customised(layout: &Installed) -> bool {
 
 /// Empty if the file cannot be read.
 pub(crate) fn text(path: &Path) -> String {
-    std::fs::read_to_string(path).unwrap_or_default()
+    whole::text(path).unwrap_or_default()
 }
 
 /// `None` if the file is missing or damaged.
@@ -301,7 +302,7 @@ pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
 
 /// Writes a file durably, and whole or not at all. One that exists keeps its owner and mode. Returns whether the text is new.
 pub(crate) fn write(path: &Path, text: &str, mode: u32, group: Option<u32>) -> anyhow::Result<bool> {
-    if std::fs::read(path).is_ok_and(|old| old == text.as_bytes()) {
+    if whole::file(path).is_ok_and(|old| old == text.as_bytes()) {
         return Ok(false);
     }
     let write = || {

@@ -12,6 +12,7 @@ use csnap_admin::installed::Installed;
 use csnap_storage::posix::{PosixOptions, PosixStorage, probe};
 use csnap_store::disk::{follows_recovery, term_of};
 use csnap_store::state::PRIVATE;
+use csnap_transport::whole;
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 
 use super::files::{self, PUBLIC};
@@ -106,7 +107,7 @@ pub fn claim(config: &Path, dir: &Path) -> anyhow::Result<()> {
 /// Refuses to begin a new replica where a disk should be mounted.
 fn check_mounted(config: &Path, dir: &Path) -> anyhow::Result<()> {
     let file = config.with_extension("mount");
-    match std::fs::read_to_string(&file) {
+    match whole::text(&file) {
         Ok(mount) if !has_replica(dir) && !mount_point(dir).starts_with(mount.trim_end()) => fail!(
             NotFound,
             "the replica's disk is not mounted at {}; mount it, or delete {} to build a new replica without it",
@@ -139,7 +140,17 @@ pub(crate) fn check_is_meant(config: &Path, dir: &Path) -> anyhow::Result<()> {
 pub(crate) fn check_reserves_space(dir: &Path) -> anyhow::Result<()> {
     let existing =
         dir.ancestors().find_map(|path| std::fs::File::open(path).ok()).filter(|_| !has_replica(dir));
-    if existing.is_some_and(|it| probe::capabilities(it, false).is_ok_and(|can| !can.reserve)) {
+    // These accept a reservation, but write every change to a new place, which needs free space.
+    const COPY_ON_WRITE: [u32; 2] = [BTRFS, BCACHEFS];
+    const BTRFS: u32 = 0x9123_683e;
+    const BCACHEFS: u32 = 0xca45_1a4e;
+    let copies_on_write = |dir: &std::fs::File| {
+        rustix::fs::fstatfs(dir)
+            .is_ok_and(|it| COPY_ON_WRITE.into_iter().any(|magic| i128::from(it.f_type) == i128::from(magic)))
+    };
+    if existing.is_some_and(|it| {
+        copies_on_write(&it) || probe::capabilities(it, false).is_ok_and(|can| !can.reserve)
+    }) {
         fail!(
             Invalid,
             "the file system of {} cannot reserve space, which a replica needs; use ext4 or XFS, in a ZFS pool on a zvol",

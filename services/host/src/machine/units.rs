@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use csnap_admin::binary;
+use csnap_transport::whole;
 use tokio::process::Command;
 
 use super::files::{self, PUBLIC, write_unless_present};
@@ -143,7 +144,7 @@ pub(crate) async fn must_run(command: &mut Command) -> anyhow::Result<()> {
 async fn output_of(command: &mut Command) -> anyhow::Result<String> {
     let program = command.as_std().get_program().display().to_string();
     let output =
-        command.kill_on_drop(true).output().await.with_context(|| format!("cannot run {program}"))?;
+        whole::output(command.kill_on_drop(true)).await.with_context(|| format!("cannot run {program}"))?;
     let said = String::from_utf8_lossy(&output.stderr);
     anyhow::ensure!(
         output.status.success(),

@@ -3,12 +3,12 @@
 use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::SocketAddr;
-use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::Context;
 use csnap_admin::binary;
 use csnap_admin::installed::Installed;
+use csnap_transport::whole;
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
@@ -46,8 +46,7 @@ pub(crate) fn status_of(status: std::process::ExitStatus) -> u8 {
 }
 
 pub(crate) async fn capture(layout: &Installed, arguments: &[String]) -> anyhow::Result<Captured> {
-    let output =
-        tokio::time::timeout(ENDS_WITHIN, command(layout, arguments)?.stdin(Stdio::null()).output()).await;
+    let output = tokio::time::timeout(ENDS_WITHIN, whole::output(&mut command(layout, arguments)?)).await;
     let output = output.ok().with_context(|| format!("no answer in {} s", ENDS_WITHIN.as_secs()))??;
     let [stdout, stderr] =
         [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());

@@ -3,6 +3,7 @@
 use core::net::SocketAddr;
 use std::collections::{BTreeSet, VecDeque};
 
+use csnap_proto::{Escalation, Time};
 use raft::eraftpb::{ConfChange, ConfChangeType, Message, MessageType};
 use raft::{Config, INVALID_ID, RawNode, ReadState, StateRole, eraftpb};
 
@@ -13,6 +14,7 @@ use super::work::entries_to_take;
 use super::writer::{Batch, Writer};
 use crate::ReplicaId;
 use crate::canary::Flaw;
+use crate::core::TICK;
 use crate::core::turn::{Life, Turn};
 use crate::disk::Head;
 use crate::disk::journal::Scanned;
@@ -29,6 +31,9 @@ pub(super) const ELECTION_TICKS: [usize; 2] = [10, 20];
 
 /// Syncing a vote can outlast the election timeout. So from the third vote without a leader on, the timeout doubles, up to this often.
 const DOUBLINGS_MAX: u64 = 5;
+
+/// While one leader follows another, the timeouts that end in an election grow to at most this multiple.
+const FACTOR_MAX: u32 = 8;
 
 /// A leader that stands back calls no election for up to 256 s, because an election and a resync take about twenty syncs.
 const STAND_BACK_DOUBLINGS_MAX: u64 = 7;
@@ -62,6 +67,16 @@ pub(super) struct Volatile {
     /// For the log: why this replica has begun a handover, and the term in which another has handed over to it.
     hands_over_because: Option<&'static str>,
     handed_term: u64,
+    /// A strike is a leader that was elected, or a partner that was counted out.
+    pub(super) churn: Escalation<3, FACTOR_MAX>,
+    /// The last term whose leader was counted, and the ticks since the leader was last heard.
+    counted_term: u64,
+    silent_ticks: usize,
+}
+
+/// The time since the store's start, as far as the store has been awake.
+pub(super) fn time_of(turn: &Turn) -> Time {
+    Time(turn.ticks() * Time(0).after(TICK).0)
 }
 
 pub(super) fn start(head: &Head, state: &State, journal: Scanned) -> (RawNode<Log>, Writer) {
@@ -107,7 +122,11 @@ impl Consensus {
         if !would_hold_up_resync {
             self.volatile.stood_back = (0, 0);
         }
+        self.watch_churn(turn);
+        let is_missed = !turn.ticks().is_multiple_of(self.timeout_factor(turn));
         let raft = &mut self.raft.raft;
+        // The library's timeouts are fixed, so a longer one misses ticks.
+        raft.election_elapsed = raft.election_elapsed.saturating_sub(is_missed.into());
         self.volatile.hands_over_because.take_if(|_| raft.lead_transferee.is_none());
         // The library requires a new leader's log to be durable. A sole voter would win before it is.
         let may_stand = self.writer.batches().next().is_none() && turn.ticks() >= self.volatile.stood_back.1;
@@ -118,6 +137,23 @@ impl Consensus {
         }
         self.volatile.elections += u64::from(raft.election_elapsed == 0);
         self.draw_election_timeout(turn);
+    }
+
+    /// A silence that only the longer timeout has tolerated shows that the group is still slow.
+    fn watch_churn(&mut self, turn: &Turn) {
+        let (raft, volatile) = (&self.raft.raft, &mut self.volatile);
+        volatile.silent_ticks = if raft.state == StateRole::Leader { 0 } else { volatile.silent_ticks + 1 };
+        if raft.leader_id != INVALID_ID
+            && std::mem::replace(&mut volatile.counted_term, raft.term) < raft.term
+        {
+            volatile.churn.strike(time_of(turn));
+        } else if volatile.silent_ticks == ELECTION_TICKS[0] {
+            volatile.churn.hold(time_of(turn));
+        }
+    }
+
+    pub(super) fn timeout_factor(&self, turn: &Turn) -> u64 {
+        self.volatile.churn.factor(time_of(turn)).into()
     }
 
     /// The leader's heartbeats wake an idle follower. Once one is late, the follower takes each tick on time, so that it calls its election
@@ -184,6 +220,9 @@ impl Consensus {
         }
         // An error means that the sender is no member.
         let _ = self.raft.step(message);
+        if from == self.raft.raft.leader_id {
+            self.volatile.silent_ticks = 0;
+        }
         self.note_contact(turn, from, term);
         self.draw_election_timeout(turn);
         self.note_role(turn);
@@ -268,6 +307,8 @@ impl Consensus {
         let (times, _) = self.volatile.stood_back;
         self.volatile.stood_back =
             (times + 1, turn.ticks() + (STUCK_TICKS << times.min(STAND_BACK_DOUBLINGS_MAX)));
+        // The elections that follow are no sign of slowness.
+        self.volatile.churn = Escalation::default();
         self.step_down(turn, "its damaged blocks hold a resync up");
     }
 

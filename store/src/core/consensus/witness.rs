@@ -16,6 +16,7 @@ use raft::eraftpb::{ConfChange, ConfChangeType};
 use serde::{Deserialize, Serialize};
 
 use super::Consensus;
+use super::driver::time_of;
 use super::exclusion::LISTEN_TICKS;
 use crate::canary::Flaw;
 use crate::core::turn::{Life, Turn};
@@ -164,7 +165,7 @@ impl Consensus {
     /// The partner, and why it is missed. After a start, the partner first gets time to say that this replica is an older copy.
     fn misses_partner(&self, turn: &Turn) -> Option<(ReplicaId, &'static str)> {
         let partner = partner(turn).filter(|_| turn.ticks() >= LISTEN_TICKS && !turn.is_resyncing())?;
-        if turn.ticks() >= self.witness.contact_at + SILENT_TICKS {
+        if turn.ticks() >= self.witness.contact_at + SILENT_TICKS * self.timeout_factor(turn) {
             Some((partner, "it does not answer"))
         } else {
             (turn.ticks() >= self.witness.stalled.1 + STALLED_TICKS)
@@ -302,6 +303,7 @@ impl Consensus {
             self.raft.raft.election_elapsed = self.raft.raft.randomized_election_timeout();
         }
         self.stop_standing_back();
+        self.volatile.churn.strike(time_of(turn));
         (self.witness.step, self.witness.known) = (Step::Alone(partner), None);
     }
 

@@ -4,6 +4,8 @@
 //! `cargo run --release -p csnap-map` prints a table; `--chunks 64M` is a volume of 1 TiB in chunks of 16 KiB. Times of a shared machine
 //! drift; memory does not.
 
+#![allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
+
 mod map;
 
 use std::hint::black_box;

@@ -213,6 +213,9 @@ fn a_snapshot_that_is_read_or_only_dated_is_deleted_only_with_consent() {
         json!([])
     );
     assert_eq!(ask(&cluster, "snapshot delete demo@2020-01-01..a --dry-run")["losses"], json!([]));
+    let reader = Nbd::must_open(&cluster.socket(1), "demo@a");
+    assert_eq!(ask(&cluster, &format!("{dated} --dry-run"))["losses"][1]["kind"], "guest_stopped");
+    drop(reader);
     ask(&cluster, "snapshot create demo@2020-01-01");
     assert!(cluster.refused(1, &words(&format!("{dated} --force"))).contains("does not exist"));
 

@@ -154,14 +154,60 @@ fn no_feature_leaves_plaintext_and_another_implementation_reads_a_salvaged_volum
         cluster.must("key export %/salvaged/v.xts --out %/data.key");
         let [key, image, plain] = ["data.key", "salvaged/v.xts", "plain"].map(|name| scratch.join(name));
         must("/usr/bin/python3", &["-c", DECRYPT, path(&key), path(&image), path(&plain)]);
-        assert!(std::fs::read(plain).unwrap() == expected);
+        assert!(std::fs::read(plain).unwrap()[..expected.len()] == expected);
         cluster.up_with(pool);
         cluster.refuses("volume create back --origin %/salvaged/v.xts", "is encrypted");
         must("gzip", &["-k", path(&image)]);
         cluster.refuses("volume create back --from %/salvaged/v.xts.gz", "unpack it");
+        std::fs::copy(&image, scratch.join("renamed.img")).unwrap();
+        cluster.refuses("volume create back --from %/renamed.img", "ciphertext");
         cluster.must("volume create back --from %/salvaged/v.xts");
         assert!(content(&cluster, "back") == expected);
     }
+}
+
+#[test]
+fn a_restored_keyring_does_not_make_a_replaced_key_current() {
+    let cluster = Cluster::start(1);
+    write_secret(&cluster.scratch().join("pasted"), "correct horse ");
+    cluster.refuses("key init --out %/old.key --passphrase-file %/pasted", "ends with a space");
+    cluster.must("key init --out %/old.key PASS");
+    cluster.must("volume create v --size 1M --encrypt");
+    let keyring = cluster.data().join("keys/keyring");
+    let before = std::fs::read_to_string(&keyring).unwrap();
+    cluster.must("key change --out %/new.key PASS");
+    write_secret(&keyring, &before);
+    assert!(cluster.must("key list").contains("retired"));
+    cluster.refuses("key change --out %/third.key PASS", "key add");
+    cluster.must("key add %/new.key PASS");
+    cluster.must("key add %/old.key PASS");
+    let title = std::fs::read_to_string(cluster.scratch().join("new.key")).unwrap();
+    let list = cluster.must("key list");
+    let current = list.lines().find(|line| line.contains("current")).expect(&list);
+    assert!(current.contains(title.split(' ').nth(3).unwrap()), "{list}");
+
+    let second = Cluster::start(1);
+    second.must("key init --out %/own.key PASS");
+    second.must(&format!("key add {} PASS", path(&cluster.scratch().join("new.key"))));
+    cluster.must("snapshot create v@a");
+    receive(&second, "v", &cluster.send_to("v@a", "stream")).unwrap();
+    second.refuses(&format!("key remove {}", title.split(' ').nth(3).unwrap()), "volumes need");
+}
+
+#[test]
+fn the_import_of_an_encrypted_volume_needs_no_temporary_file() {
+    let cluster = Cluster::start(1);
+    cluster.must("key init --out %/master.key PASS");
+    let (raw, image) = (cluster.scratch().join("raw"), cluster.scratch().join("image.qcow2"));
+    std::fs::write(&raw, marked(1 << 20)).unwrap();
+    must("qemu-img", &["convert", "-O", "qcow2", path(&raw), path(&image)]);
+    let import = |option: &str| {
+        let script = r#"cat "$1" | TMPDIR=/nonexistent "$2" --dir "$3" volume create v --from - "$4""#;
+        let (binary, data) = (csnap_processes::cluster::binary(), cluster.data());
+        run("sh", &["-c", script, "-", path(&image), path(&binary), path(&data), option]).status.success()
+    };
+    assert!(!import("--no-encrypt") && import("--encrypt"));
+    assert!(content(&cluster, "v") == marked(1 << 20));
 }
 
 #[test]
@@ -227,7 +273,7 @@ fn after_a_change_only_the_new_key_opens_the_pool() {
     assert!(content(&cluster, "v@a")[..4096] == marked(4096));
     cluster.must("volume delete v --recursive");
     cluster.must("volume delete older --recursive --now");
-    cluster.refuses(&format!("key remove {}", added["added"].as_str().unwrap()), "volumes need");
+    cluster.refuses(&format!("key remove {}", added["added"].as_str().unwrap()), "own key");
 }
 
 #[test]

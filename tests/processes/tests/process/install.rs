@@ -256,7 +256,7 @@ fn a_secret_is_taken_neither_from_an_argument_nor_from_a_file_that_others_can_re
     refuses("web --tls-cert ca/node-n1.pem --tls-key ca/node-n1.key", &hosts.root("ca/node-n1.key"));
     hosts.must("n2", "cluster join secret --root n2");
     hosts.must("n1", "repo init r repo --passphrase-file secret");
-    refuses("repo verify r", &hosts.root("n1/etc/csnap/repos/r.toml"));
+    refuses("repo verify r", &hosts.root("n1/etc/csnap/keys/keyring"));
 
     let agent = hosts.root("n1/etc/csnap/agent.toml");
     assert_eq!(agent.metadata().unwrap().permissions().mode() & 0o077, 0);

@@ -267,6 +267,16 @@ fn lost_checksums_are_noticed_by_the_check_the_scrub_and_health() {
             "a clone reads the layer too"
         );
         assert!(cluster.refused(1, &["volume", "flatten", "copy"]).contains("checksum file"));
+        if !std::fs::read(&sums).is_ok_and(|bytes| bytes.len() < intact.len()) {
+            let image = cluster.scratch().join("backup.img");
+            for copy in [&["backup", "v@a", path(&image)][..], &["send", "v@a"]] {
+                assert!(cluster.refused(1, copy).contains("checksum file"), "{copy:?}");
+            }
+            cluster.csnap(&["volume", "create", "rescued", "--from", "v@a"]);
+            wait_until("it is deleted", || {
+                cluster.run(&["volume", "delete", "rescued", "--now"]).status.success()
+            });
+        }
         cluster.down();
         assert!(
             cluster.refused(1, &["check", "--data", "--pool", path(&pool)]).contains("lost the checksums")

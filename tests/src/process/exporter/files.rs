@@ -58,6 +58,8 @@ impl ExporterProc {
         #[cfg_attr(not(feature = "canary"), expect(unused))] sim: &Sim,
     ) -> Rc<Files<SimPool>> {
         let files = Files::new(self.storage.clone(), Caches::none());
+        // No crash and no merge may make intact checksums look corrupt.
+        let files = files.demanding_checksums(true);
         #[cfg(feature = "canary")]
         let files = files.breaking(sim.plan.canaries.files);
         Rc::new(files)

@@ -205,6 +205,16 @@ impl ServerProc {
         matches!(&self.phase, Phase::Serving(serving) if serving.core.is_all_merged())
     }
 
+    pub(crate) fn enable_sweeps(&mut self) {
+        if let Phase::Serving(serving) = &mut self.phase {
+            serving.core.enable_sweeps();
+        }
+    }
+
+    pub(crate) fn is_all_examined(&self) -> bool {
+        matches!(&self.phase, Phase::Serving(serving) if serving.core.is_all_examined())
+    }
+
     pub(super) fn look_round(&mut self, sim: &mut Sim) {
         sim.tell(LOOK_EVERY, self.id, Event::Timer(LOOK_ROUND));
         let Phase::Serving(serving) = &mut self.phase else { return };

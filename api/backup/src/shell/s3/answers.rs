@@ -1,6 +1,7 @@
 //! Checks the answers that claim success. `object_store` would take an error, a proxy's page or half a listing for a whole listing.
 
 use async_trait::async_trait;
+use futures_util::TryStreamExt;
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
@@ -8,6 +9,9 @@ use object_store::client::{
 use reqwest::{Method, StatusCode};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+
+/// The limit of a listing's page or an error. A page of a thousand of the longest keys has 2 MiB.
+const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Clone, Debug)]
 pub(super) struct Checked(pub(super) reqwest::Client);
@@ -73,12 +77,21 @@ impl HttpService for Checked {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (method, has_query) = (request.method().clone(), request.uri().query().is_some());
         let response = self.0.call(request).await?;
-        if !response.status().is_success() || method == Method::GET && !has_query {
+        let is_refusal = !response.status().is_success();
+        if !is_refusal && method == Method::GET && !has_query {
             return Ok(response);
         }
         let (mut head, body) = response.into_parts();
-        let body = body.bytes().await?;
-        if !is_success(&method, &body).map_err(|why| HttpError::new(HttpErrorKind::Decode, why))? {
+        let (mut pieces, mut body) = (body.bytes_stream(), Vec::new());
+        while let Some(piece) = pieces.try_next().await? {
+            body.extend_from_slice(&piece);
+            if body.len() > ANSWER_BYTES_MAX {
+                return Err(HttpError::new(HttpErrorKind::Decode, BadAnswer::NotS3));
+            }
+        }
+        if !is_refusal
+            && !is_success(&method, &body).map_err(|why| HttpError::new(HttpErrorKind::Decode, why))?
+        {
             head.status = StatusCode::INTERNAL_SERVER_ERROR;
         }
         Ok(HttpResponse::from_parts(head, body.into()))

@@ -45,6 +45,7 @@ pub(super) async fn sync(storage: &PosixStorage, files: &[PosixFile]) -> Result<
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tests read their own files and programs whole")]
 mod tests {
     use std::path::Path;
     use std::process::Command;

@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
+use csnap_transport::whole;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
@@ -79,7 +80,7 @@ fn links_exclusively(dir: &Path) -> io::Result<bool> {
     fs::write(&a, "a")?;
     fs::write(&b, "b")?;
     fs::hard_link(&a, &link)?;
-    Ok(is_refused_as_existing(fs::hard_link(&b, &link))? && fs::read(&link)? == b"a")
+    Ok(is_refused_as_existing(fs::hard_link(&b, &link))? && whole::file(&link)? == b"a")
 }
 
 fn renames_over(dir: &Path) -> io::Result<bool> {
@@ -87,7 +88,7 @@ fn renames_over(dir: &Path) -> io::Result<bool> {
     fs::write(&a, "a")?;
     fs::write(&b, "b")?;
     fs::rename(&a, &b)?;
-    Ok(fs::read(&b)? == b"a" && !a.try_exists()?)
+    Ok(whole::file(&b)? == b"a" && !a.try_exists()?)
 }
 
 fn syncs(dir: &Path) -> io::Result<bool> {

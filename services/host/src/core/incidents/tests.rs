@@ -29,11 +29,8 @@ impl Site {
     fn pass(&mut self, watch: &mut Watch, seconds: i64, hosts: &[(&str, &[&str])]) -> Vec<(Event, String)> {
         let (members, volumes) = (["n1", "n2", "w"].map(name).into(), ["100", "101-disk"].map(name).into());
         let sight = |(host, found): &(&str, &[&str])| {
-            let findings = found.iter().copied().map(finding).map(|it| (it.key(&volumes), it)).collect();
-            (
-                name(host),
-                Sight { findings, pools: (*host != "w").then(|| "default".to_owned()).into_iter().collect() },
-            )
+            let pools = (*host != "w").then(|| "default".to_owned()).into_iter().collect();
+            (name(host), Sight::of(found.iter().copied().map(finding), &volumes, pools))
         };
         let (sights, mut got) = (hosts.iter().map(sight).collect(), Vec::new());
         let survey = Survey::of(&sights, &members);
@@ -134,4 +131,21 @@ fn a_name_is_no_figure_and_short_troubles_add_up() {
         got.extend(site.pass(watch, 10, &[("n1", &[])]));
     }
     assert_eq!(events(got), [Event::Problem; 2]);
+}
+
+#[test]
+fn a_small_problem_hides_no_large_one_of_the_same_check() {
+    let (mut site, watch) = (Site::default(), &mut Watch::default());
+    let [small, large] =
+        ["the mirror dr fails: vm-2 has the name of another volume", "the mirror dr fails: the link is down"];
+    let mut pass = |seconds, found: &[&str]| site.pass(watch, seconds, &[("n1", found)]);
+    assert_eq!(pass(60, &[small]), [(Event::Problem, small.to_owned())]);
+    assert_eq!(pass(20, &[large]), []);
+    assert_eq!(pass(60, &[small]), []);
+    assert_eq!(pass(40, &[large]), [(Event::Problem, large.to_owned())]);
+    for again in [small, large, small] {
+        assert_eq!(pass(3600, &[again]), []);
+    }
+    let third = "the mirror dr fails: the other pool is full";
+    assert_eq!(pass(60, &[small, third]), [(Event::Problem, third.to_owned())]);
 }
