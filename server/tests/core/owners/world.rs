@@ -89,7 +89,7 @@ impl World {
         };
         world.create("a");
         (0..3).for_each(|node| world.repair(node));
-        if world.has_many_devices && seed % 4 == 0 {
+        if world.has_many_devices && seed.is_multiple_of(4) {
             world.abandon_a_migration();
         }
         let movable = [0.0, 0.5, 1.0][world.rng.index(3)];
