@@ -47,7 +47,7 @@ pub(crate) fn decrypt(credential: &[u8]) -> io::Result<Vec<u8>> {
 
 /// The program reads all its input before it writes.
 fn systemd_creds(arguments: &[&str], input: &[u8]) -> io::Result<Vec<u8>> {
-    // The model of a host needs no real cipher. tests/nemesis/secrets runs the program.
+    // The model of a host needs no real cipher. tests/nemesis/keyring runs the program.
     if cfg!(test) {
         return Ok(input.iter().map(|byte| !byte).collect());
     }
